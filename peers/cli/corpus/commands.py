@@ -139,7 +139,9 @@ def pack_corpus(
     if obstacles:
         lines += ["next, to train on it at home:", f"tapestry join INVITE --data {shell_word(out)}"]
     else:
-        lines += ["next, to found a run that passes it on to anybody:", _found_command(out, tokenizer, chat_template)]
+        command = _found_command(out, tokenizer, chat_template)
+        choice = " (without --adopt, it trains a new model)" if " --adopt " in command else ""
+        lines += [f"next, to found a run that passes it on to anybody{choice}:", command]
     print_result(_corpus_json(out, packed.corpus) | extra_fields, "\n".join(map(printable, lines)), as_json=json)
 
 

@@ -6,10 +6,12 @@ adds those as it does for text, so the corpus is the same whether or not the sha
 Shapes: T tokens.
 """
 
-from collections.abc import Iterable, Iterator
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -27,6 +29,7 @@ from peers.data.shards.vocabulary import KNOWN_END_TOKENS
 from peers.data.text import read_errors
 from peers.documents.remarks import Remark, Remarks
 from swarm.errors import DataError
+from swarm.sovereignty.files.data_folder import format_file_count
 from swarm.sovereignty.files.formats import MEGATRON_SUFFIX, TOKENS_SUFFIX
 
 PIECE_TOKENS = 2**18
@@ -39,11 +42,14 @@ _SAMPLE_WINDOWS = 64
 _WINDOW_TOKENS = 64
 _EDGE_TOKENS = 3
 """The number of tokens that are ignored at each end of a sample, where the cut may have split a word or character."""
+_MAX_CHARACTER_BYTES = 4
 _MIN_COMPARED_PAIRS = 100
 _MIN_AGREEMENT = 0.97
 """The right tokenizer gives nearly 1, and a wrong one often 0.9, so this leaves room only for a few oddities."""
 _QUOTED_CHARACTERS = 80
 _GIVE_TOKENIZER = "name the model whose tokenizer made the shards"
+_PARTITION_NAME = re.compile(r"(.+)_[0-9]+(_.+)")
+"""`preprocess_data.py --partitions` writes P_0_text_document.bin, ..., and merges them into P_text_document.bin."""
 
 
 @dataclass(frozen=True)
@@ -87,6 +93,23 @@ def imported_file(file: DataFile) -> ImportedFile:
     tokens = TextFile.on_disk(file)
     index = TextFile.on_disk(DataFile(path=bytes(shard.index_path)))
     return ImportedFile(file, tokens.size_bytes, f"{tokens.stamp} {index.stamp}", tokens.parts, shard)
+
+
+def refuse_merged_partitions(files: Sequence[TextFile]) -> None:
+    """Raise DataError if one shard is the merged copy of others, since every document would be imported twice."""
+    sizes_bytes = {file.shard.path: file.size_bytes for file in files if isinstance(file, ImportedFile)}
+    partitions_by_merged: dict[Path, list[Path]] = defaultdict(list)
+    for path in sizes_bytes:
+        match = _PARTITION_NAME.fullmatch(path.name)
+        if match is not None:
+            partitions_by_merged[path.with_name(match[1] + match[2])].append(path)
+
+    for merged, partitions in partitions_by_merged.items():
+        if sizes_bytes.get(merged) == sum(sizes_bytes[path] for path in partitions):
+            raise DataError(
+                f"{merged} is the merged copy of {format_file_count(partitions)}, so every document would be packed "
+                "twice: move it and its index out of the folder"
+            )
 
 
 class Importer:
@@ -177,7 +200,15 @@ class Importer:
                 borders = sorted({window_start, *shard.sequence_starts(window_start, window_end), window_end})
                 for start, end in pairwise(borders):
                     passages += self._split_at_special_tokens(self._read_tokens(shard, file, start, end))
-        return passages
+        return [self._without_cut_characters(passage) for passage in passages]
+
+    def _without_cut_characters(self, tokens_T: NDArray[np.integer]) -> NDArray[np.integer]:
+        """Drop the bytes of a character that is cut at either end. With them, Llama 2's decoder loses a whole word."""
+        for dropped_first, dropped_last in product(range(_MAX_CHARACTER_BYTES), repeat=2):
+            trimmed_T = tokens_T[dropped_first : len(tokens_T) - dropped_last]
+            if len(trimmed_T) and "\N{REPLACEMENT CHARACTER}" not in self._encoding.decode(trimmed_T):
+                return trimmed_T
+        return tokens_T
 
     def _split_at_special_tokens(self, tokens_T: NDArray[np.integer]) -> list[NDArray[np.integer]]:
         special_offsets = np.flatnonzero(np.isin(tokens_T, self._special_tokens)).tolist()

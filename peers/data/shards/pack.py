@@ -21,7 +21,14 @@ from peers.data.gather import DataFile
 from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import ChatFile, ConversationsError, local_file
 from peers.data.shards.encoding import TokenizerEncoding
-from peers.data.shards.importing import ImportedFile, Importer, Sample, imported_file, is_importable
+from peers.data.shards.importing import (
+    ImportedFile,
+    Importer,
+    Sample,
+    imported_file,
+    is_importable,
+    refuse_merged_partitions,
+)
 from peers.data.shards.journal import Journal, file_identity, journal_beside
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus
 from peers.data.shards.pieces import TextFile
@@ -104,7 +111,7 @@ def files_to_pack(selection: DataSelection) -> list[TextFile]:
 
     Raises:
         UsageError: they are a corpus already.
-        DataError: a file is gone, or a shard of Megatron's is incomplete.
+        DataError: a file is gone, or a shard of Megatron's is incomplete or a copy of others.
     """
     files: list[TextFile] = []
     for file in selection.trained:
@@ -114,6 +121,7 @@ def files_to_pack(selection: DataSelection) -> list[TextFile]:
             raise UsageError("the folder is packed already: give the one with the text")
         else:
             files.append(local_file(DataFile.of(file)))
+    refuse_merged_partitions(files)
     return files
 
 

@@ -40,6 +40,8 @@ _METADATA_NAME = re.compile(
     | (dataset_infos?|dataset_dict|dataset-metadata|datapackage|croissant|state|infos?|meta|metadata|manifest
       |tokenizer|tokenizer_config|special_tokens_map) \.json
     | (cache)-[0-9a-f]{16}\w*\.arrow  # `datasets` leaves changed copies of the rows beside a saved data set
+    | [0-9a-f]{32}-[-\w]+-(description)\.txt  # Megatron leaves these beside the shards that it has trained on
+    | (?:gpt2-)?(merges)\.txt | (?:gpt2-)?(vocab)\.json  # a tokenizer's files
     """,
     re.IGNORECASE | re.VERBOSE,
 )

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from tokenizers import Tokenizer, decoders, models
 
 from benchmarks.python_reference import reference_pages
 from peers.data.gather import DataFile
@@ -125,6 +126,53 @@ def test_shards_beside_text_are_left_out_until_the_policy_names_them(tokenizer: 
     assert report["documents"] == 1
     assert "leaves out 2 files (a.bin, a.idx): Megatron's tokens" in report["stderr"]
     assert read_packed_texts(tmp_path / "both") == TEXTS[:4]
+
+
+def test_megatrons_cache_and_a_tokenizers_files_are_not_taken_for_text(tokenizer: Path, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    write_megatron(data / "a.bin", tokenize(TEXTS[:3], tokenizer))
+    cache = data / "a/cache/GPTDataset_indices"
+    cache.mkdir(parents=True)
+    (cache / f"{'0f' * 16}-GPTDataset-train-description.txt").write_text('{"class": "GPTDataset"}')
+    (data / "gpt2-merges.txt").write_text("w o")
+    (data / "gpt2-vocab.json").write_text('{"w": 0}')
+
+    pack_corpus(data, tmp_path / "out", "--tokenizer", tokenizer, *OPEN_LICENCE)
+
+    assert read_packed_texts(tmp_path / "out") == TEXTS[:3]
+
+
+def test_partitions_are_refused_beside_their_merged_copy(tokenizer: Path, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    for name, texts in (("web_0", TEXTS[:2]), ("web_1", TEXTS[2:5]), ("web", TEXTS[:5])):
+        write_megatron(data / f"{name}_text_document.bin", tokenize(texts, tokenizer))
+
+    refusal = invoke_pack(data, tmp_path / "out", "--tokenizer", tokenizer, *OPEN_LICENCE)
+    for file in data.glob("web_text_document.*"):
+        file.unlink()
+    pack_corpus(data, tmp_path / "out", "--tokenizer", tokenizer, *OPEN_LICENCE)
+
+    assert "web_text_document.bin is the merged copy of 2 files" in refusal.stderr
+    assert read_packed_texts(tmp_path / "out") == TEXTS[:5]
+
+
+def test_a_script_that_the_tokenizer_spells_in_bytes_passes_the_check(tmp_path: Path) -> None:
+    tokens = [" ", *(f"<0x{byte:02X}>" for byte in range(256))]
+    ids = {token: number for number, token in enumerate(tokens)}
+    with_fallback = Tokenizer(models.BPE(ids, merges=[], byte_fallback=True))
+    with_fallback.decoder = decoders.Sequence([decoders.ByteFallback(), decoders.Fuse()])
+    with_fallback.add_special_tokens(["</s>"])
+    folder = tmp_path / "tokenizer"
+    folder.mkdir()
+    with_fallback.save(str(folder / "tokenizer.json"))
+    generator = random.Random(0)
+    ethiopic = [chr(code) for code in range(0x1200, 0x1248)]
+    text = " ".join("".join(generator.choices(ethiopic, k=5)) for _ in range(1000))
+    write_megatron(tmp_path / "data/a.bin", tokenize([text], folder))
+
+    pack_corpus(tmp_path / "data", tmp_path / "out", "--tokenizer", folder, *OPEN_LICENCE)
+
+    assert read_packed_texts(tmp_path / "out") == [text]
 
 
 def test_duplicates_and_copies_of_evaluation_data_are_dropped_across_text_and_tokens(
