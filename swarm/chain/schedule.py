@@ -51,8 +51,12 @@ _LAG_SHARE = 1 / 3
 """The most that the inner momentum may lag, as a share of the steps between two syncs. With more, it oscillates against
 the outer momentum and diverges."""
 _MAX_TOKENS = 2**62
-_MIN_ASKING_SHARE = 2 / 3
-"""The share of a round's weight that must ask for momentum. The rest may keep their high inner momentum."""
+_MIN_ASKING_SHARE = 0.7
+"""The share of a round's weight that must ask for momentum. The rest may keep their high inner momentum.
+
+Weights follow the tokens, and vary a little. This lies between two of three equal peers and three of four, so that such
+runs do not switch their momentum on and off by chance.
+"""
 
 
 def next_step(

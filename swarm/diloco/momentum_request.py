@@ -2,13 +2,16 @@
 
 The plain mean of Adam's updates is less noisy than one update, but no longer, so more peers gain almost nothing. Outer
 momentum lengthens the step (`swarm.chain.schedule`), which acts like a higher learning rate. That helps only under some
-conditions, so a loop asks for it only while all of them hold (`make lab NAME=momentum`):
+conditions, so a loop asks for it only while all of them hold:
 
 - Its optimizers are of Adam's kind. The plain mean of SGD's updates already equals a data-parallel step.
 - Its learning rate is decaying. During the warm-up, a higher rate makes a tuned recipe unstable. At a constant rate,
   the added noise would remain in the final model.
 - Its rate is too high for fine-tuning, in which longer steps mostly make the model forget more.
 - Results arrive soon after its updates, because momentum on stale updates oscillates.
+
+`make lab NAME=momentum` measures the whole rule. The limits on the rate and the delay are cautious guesses, beyond
+which a loop keeps the plain mean.
 """
 
 from collections import deque
@@ -29,6 +32,8 @@ _MIN_DECREASES = 2
 _MAX_FINE_TUNING_RATE = 1e-4
 _MAX_DELAY_SHARE = 1 / 3
 """The most steps until a result arrives, as a share of the steps between two averagings."""
+_STEPS_BEFORE_ADVICE = 1000
+"""A loop that has not asked after this many steps is told why, if its user can change that."""
 _LAG_SHARE = 0.05
 """The most that the inner momentum may lag, as a share of the steps between two averagings, if the outer momentum is 1.
 
@@ -37,12 +42,19 @@ This is far less than the built-in trainer is allowed, because a loop's rate was
 
 _CHANGED = (
     "the run now has outer momentum, so that more peers go further. Your optimizer therefore steps with less weight "
-    "decay and a beta1 of at most {beta1:.2f}. To decline, pass outer_momentum=False to run.wrap or TapestryCallback"
+    "decay and a beta1 of at most {beta1:.2f}. A pretrained model also forgets more. To decline, pass "
+    "outer_momentum=False to run.wrap or TapestryCallback"
 )
 _UNCHANGED = (
     "the run now has outer momentum, because most loops ask for it. Your optimizer keeps its own settings. For the "
-    "plain mean, more than a third of the loops must pass outer_momentum=False to run.wrap"
+    "plain mean, a third of the loops must pass outer_momentum=False to run.wrap"
 )
+_NOT_ASKING = (
+    "this loop does not ask for outer momentum, without which more peers gain little, because {cause}. To keep it that "
+    "way, pass outer_momentum=False to run.wrap or TapestryCallback"
+)
+_CONSTANT_RATE = "its learning rate does not fall from step to step, as with a cosine or linear decay"
+_LATE_RESULTS = "results arrive over a third of a round late, so the run needs longer rounds"
 
 
 class MomentumRequest:
@@ -50,13 +62,15 @@ class MomentumRequest:
 
     Args:
         is_declined: Whether the loop never asks, and keeps its settings even if the others do.
-        tell: Shows the user a line, when a round first has outer momentum.
+        tell: Shows the user a line, when a round first has outer momentum, or if the loop never asks for it.
     """
 
     def __init__(self, *, is_declined: bool, tell: Callable[[str], None]) -> None:
         self._is_declined = is_declined
         self._tell = tell
         self._has_told = False
+        self._needs_advice = True
+        """Whether the loop has neither asked yet, nor been told why not."""
         self._is_asking = False
         self.delay_steps = 0
         """The steps that the loop has made while it waited for its last result."""
@@ -64,6 +78,7 @@ class MomentumRequest:
         """The steps in the last two updates. The larger number counts, because a late peer makes a short update."""
         self._steps = 0
         self._rate = 0.0
+        self._is_rising = False
         self._peak_rate = 0.0
         self._decreases = 0
         """How often the rate has fallen since it last rose, or since the last update."""
@@ -73,9 +88,10 @@ class MomentumRequest:
         if not self._can_adapt(groups):
             return
         rate = max(float(group["lr"]) for group in groups)
+        self._is_rising = rate > self._rate
         if rate < self._rate:
             self._decreases += 1
-        elif rate > self._rate:
+        elif self._is_rising:
             self._decreases = 0
         self._steps += 1
         self._rate = rate
@@ -93,6 +109,13 @@ class MomentumRequest:
         is_fine_tuning = self._peak_rate <= _MAX_FINE_TUNING_RATE
         are_results_prompt = self.delay_steps <= _MAX_DELAY_SHARE * max(self._sync_steps)
         self._is_asking = is_decaying and is_past_start and are_results_prompt and not is_fine_tuning
+
+        if self._is_asking:
+            self._needs_advice = False
+        is_overdue = self._steps >= _STEPS_BEFORE_ADVICE and not self._is_rising and not is_fine_tuning
+        if is_overdue and self._needs_advice:
+            self._needs_advice = False
+            self._tell(_NOT_ASKING.format(cause=_LATE_RESULTS if is_decaying else _CONSTANT_RATE))
         return self._is_asking
 
     def apply_limits(self, groups: Groups, step: OuterStep | None) -> None:

@@ -46,7 +46,7 @@ async def gain_after_some_rounds(sim: Simulation) -> float:
 
 
 @in_virtual_time
-async def test_rounds_have_momentum_while_two_thirds_of_several_peers_ask() -> None:
+async def test_rounds_have_momentum_while_most_of_several_peers_ask() -> None:
     charter = change_charter(open_charter(round_s=ROUND_S, ceiling_s=10.0), outer=OWN_LOOP_OUTER)
     sim = await start_timed_run(trainers=1, rounds=1, charter=with_needs(with_initial_state_digest(charter)))
     assert await gain_after_some_rounds(sim) == 1

@@ -77,6 +77,34 @@ def test_a_loop_does_not_ask_if_it_declines_or_its_results_are_late() -> None:
     assert not asking_steps(nanogpt_rate, delay_steps=ROUND_STEPS // 2)
 
 
+@pytest.mark.parametrize(
+    ("rate_at", "delay_steps", "causes"),
+    [
+        (lambda _: 1.0, 0, ["does not fall"]),
+        (lambda step: 1 / step, ROUND_STEPS, ["longer rounds"]),
+        (lambda step: 1 / step, 0, []),
+        (lambda step: 1e-3 * step, 0, []),
+        (lambda _: 5e-5, 0, []),
+    ],
+    ids=["constant", "late", "asking", "warming up", "fine-tuning"],
+)
+def test_a_loop_is_told_once_why_it_never_asks(
+    rate_at: Callable[[int], float], delay_steps: int, causes: list[str]
+) -> None:
+    groups = torch.optim.AdamW([nn.Parameter(torch.zeros(1))]).param_groups
+    told: list[str] = []
+    request = MomentumRequest(is_declined=False, tell=told.append)
+    request.delay_steps = delay_steps
+
+    for step in range(1, 3 * STEPS):
+        groups[0]["lr"] = rate_at(step)
+        request.on_step(groups)
+        if step % ROUND_STEPS == 0:
+            request.on_update(ROUND_STEPS)
+
+    assert all(cause in line for cause, line in zip(causes, told, strict=True))
+
+
 @pytest.fixture
 def model() -> nn.Module:
     return nn.Linear(8, 2)
