@@ -19,7 +19,13 @@ from typing import Literal
 import msgspec
 
 from peers.founding import throughput
-from peers.founding.hyperparameters import TINY_MODEL_PARAMETERS, TOKENS_PER_PARAMETER, round_to_two_digits
+from peers.founding.hyperparameters import (
+    TINY_MODEL_PARAMETERS,
+    TOKENS_PER_PARAMETER,
+    continued_tokens,
+    is_long_continuation,
+    round_to_two_digits,
+)
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import GPU_TFLOPS
 from peers.terminal.figures import format_count
@@ -38,6 +44,8 @@ NOTABLE_GAIN = 1.1
 """A speed-up must grow by this factor to be worth more peers or more traffic. Seeds differ by nearly as much."""
 _RARE_AVERAGING_FACTOR = 1.5
 """A plan averages too rarely if ample outer steps would raise its speed-up by this factor."""
+_FEW_OUTER_STEPS = 1000
+"""For 50 peers that train a new model, that factor is reached at about this many outer steps."""
 _DRIFT_FACTOR = 2.0
 _SIZE_SEARCH_FACTOR = 1.05
 
@@ -198,8 +206,10 @@ def speed_up_warnings(charter: Charter, options: RunOptions) -> list[str]:
     """Return warnings if the swarm that the founder has described averages too rarely, or is as large as is useful."""
     speed_up = predict_speed_up(charter, options)
     peers = options.peers or 1
-    if speed_up is None or peers == 1 or charter.model.all_parameters < TINY_MODEL_PARAMETERS:
+    if peers == 1 or charter.model.all_parameters < TINY_MODEL_PARAMETERS:
         return []
+    if speed_up is None:
+        return _continuation_warnings(charter, options, peers)
 
     forecast = Forecast(charter, options)
     warnings: list[str] = []
@@ -218,6 +228,19 @@ def speed_up_warnings(charter: Charter, options: RunOptions) -> list[str]:
             "raise the predicted speed-up by less than a tenth. A larger swarm needs more tokens"
         )
     return warnings
+
+
+def _continuation_warnings(charter: Charter, options: RunOptions, peers: int) -> list[str]:
+    """Return a warning if a long continuation averages far more rarely than a new model should."""
+    if options.is_speed_unknown or not is_long_continuation(charter.model, continued_tokens(charter, options)):
+        return []
+    outer_steps = Forecast(charter, options).outer_steps(peers)
+    if outer_steps >= _FEW_OUTER_STEPS:
+        return []
+    return [
+        f"the plan may average too rarely: it has {format_count(outer_steps, 'outer step')}, and new models gain from "
+        f"up to {AMPLE_OUTER_STEPS:,}. Plan more tokens, or shorter rounds if the links can carry them"
+    ]
 
 
 def _format_factor(factor: float) -> str:

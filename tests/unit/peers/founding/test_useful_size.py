@@ -128,6 +128,17 @@ def test_rare_averaging_and_needless_volunteers_are_named(peers: int, tokens: in
     assert [warning.split(":")[0] for warning in warnings] == beginnings
 
 
+@pytest.mark.parametrize(("peers", "tokens", "count"), [(50, 10**10, 1), (4, 10**11, 0), (50, 10**8, 0)])
+def test_a_long_continuation_that_averages_rarely_is_named(peers: int, tokens: int, count: int) -> None:
+    options = RunOptions(peers=peers, tflops=30, tokens=tokens)
+    charter = make_home_run_charter(1e9, options)
+    adopted = replace(charter, model=replace(charter.model, checkpoint_digest="a" * 64))
+
+    warnings = speed_up_warnings(adopted, options)
+
+    assert [warning.split(":")[0] for warning in warnings] == count * ["the plan may average too rarely"]
+
+
 def test_no_speed_up_is_predicted_for_a_pretrained_model() -> None:
     charter = make_home_run_charter(1e9, PUBLIC_RUN)
     adopted = replace(charter, model=replace(charter.model, checkpoint_digest="a" * 64))
