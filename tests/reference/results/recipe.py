@@ -152,9 +152,9 @@ def minority_losses() -> Rows:
     with and without the [common floor of their ranges](../../explanations/protocol.md#ranges). A language's change in
     held-out loss is its mean over the seeds, and positive is worse.
 
-    With the floor, the languages are as good as with exact averaging on average, but the worst one misses the target.
-    With AdamW, they scatter by 0.6 % in both directions, which nearly exact means in bfloat16 do not. With Muon, even
-    those miss the target by as much, so three seeds cannot tell a cost of secure sums from chance.
+    With the floor, the languages are as good as with exact averaging on average, but the worst one misses the target,
+    because three seeds cannot tell so small a cost from chance. With AdamW, three further seeds make another language
+    the worst, and all six together meet the target. With Muon, even nearly exact means in bfloat16 miss it by as much.
 
     The new model is pythia-14m's architecture with two narrower layers and a vocabulary of 4,096. It makes 384 steps of
     64 tokens at each member, and each of its four fragments is averaged 48 times. These runs are so short that they
@@ -164,6 +164,7 @@ def minority_losses() -> Rows:
     name = "minorities.json"
     document = read(name)
     control_name = "minorities-control.json"
+    replication_name = "minorities-replication.json"
     controls = {control["training"]["recipe"]["optimizer"]: control for control in read(control_name)["comparisons"]}
     header = ("model", "optimizer", "sums", "bits per token", "mean change", "worst language", "its seeds", "clipped")
     yield *header, f"target of {_MAX_SECURE_INCREASE_PERCENT} %"
@@ -177,24 +178,39 @@ def minority_losses() -> Rows:
         if model == "new":
             variants = {"bfloat16": controls[comparison["training"]["recipe"]["optimizer"]]["bfloat16"]} | variants
         for variant, outcomes in variants.items():
-            changes = dict(zip(document["languages"], _changes_by_language(outcomes, exact), strict=True))
-            mean_changes = {language: mean(by_seed) for language, by_seed in changes.items()}
-            worst = max(mean_changes, key=mean_changes.__getitem__)
-            worst_change, worst_by_seed = _format_changes(changes[worst])
-            clipped_shares = [outcome["clipped_share"] for outcome in outcomes]
-            yield (
-                model,
-                optimizer,
-                variant.replace("_", " "),
-                f"{mean(_losses_by_seed(outcomes)):.3f}",
-                f"{mean(mean_changes.values()):+z.2f} %",
-                f"{worst_change} ({worst})",
-                worst_by_seed,
-                "" if None in clipped_shares else format_percent(mean(clipped_shares), decimals=2),
-                format_verdict(mean_changes[worst] <= _MAX_SECURE_INCREASE_PERCENT),
-            )
+            cells = _compare_languages(document["languages"], outcomes, exact)
+            yield model, optimizer, variant.replace("_", " "), *cells
+
+        if (model, optimizer) == ("new", "AdamW"):
+            yield from _replicated_rows(document["languages"], comparison, read(replication_name)["comparisons"][0])
     yield Source(name)
     yield Source(control_name)
+    yield Source(replication_name)
+
+
+def _replicated_rows(languages: list[str], first: Any, second: Any) -> Rows:
+    """Yield a row for the further seeds with AdamW, and one for all seeds together."""
+    for label, comparisons in (("three further seeds", [second]), ("all six seeds", [first, second])):
+        outcomes = [outcome for comparison in comparisons for outcome in comparison["with_floor"]]
+        exact = [outcome for comparison in comparisons for outcome in comparison["exact"]]
+        yield "new", "AdamW", f"with floor, {label}", *_compare_languages(languages, outcomes, exact)
+
+
+def _compare_languages(languages: list[str], outcomes: Any, exact: Any) -> tuple[str, ...]:
+    """Return the cells that compare some trainings with those of the same seeds under exact averaging."""
+    changes = dict(zip(languages, _changes_by_language(outcomes, exact), strict=True))
+    mean_changes = {language: mean(by_seed) for language, by_seed in changes.items()}
+    worst = max(mean_changes, key=mean_changes.__getitem__)
+    worst_change, worst_by_seed = _format_changes(changes[worst])
+    clipped_shares = [outcome["clipped_share"] for outcome in outcomes]
+    return (
+        f"{mean(_losses_by_seed(outcomes)):.3f}",
+        f"{mean(mean_changes.values()):+z.2f} %",
+        f"{worst_change} ({worst})",
+        worst_by_seed,
+        "" if None in clipped_shares else format_percent(mean(clipped_shares), decimals=2),
+        format_verdict(mean_changes[worst] <= _MAX_SECURE_INCREASE_PERCENT),
+    )
 
 
 @table("Overlap against waiting under secure sums", "Simulated")
