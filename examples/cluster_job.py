@@ -1,4 +1,4 @@
-"""A cluster's job in plain PyTorch: a Llama with FSDP and tensor parallelism, on one host or several.
+"""A cluster's job in plain PyTorch: a Llama or Qwen 3 with FSDP and tensor parallelism, on one host or several.
 
     tapestry join INVITE --cluster DIR --data text                # on a host with internet
     torchrun --nnodes 2 --nproc-per-node 8 --rdzv-backend c10d --rdzv-endpoint HOST \\
@@ -25,8 +25,8 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import distribute_tensor
-from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
-from transformers import LlamaConfig, LlamaForCausalLM
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, SequenceParallel, parallelize_module
+from transformers import AutoConfig, AutoModelForCausalLM
 
 sys.path.append(str(Path(__file__).resolve().parent.with_name("peers")))  # in a clone of Tapestry, no copy is needed
 from cluster.job import Engine, Gateway, GatewayError, await_gateway
@@ -111,17 +111,19 @@ def read_tokens(folder: Path, model_folder: Path) -> Tensor:
     return torch.frombuffer(bytearray(text), dtype=torch.uint8) if text else torch.empty(0)
 
 
-def make_model(path: Path, mesh: DeviceMesh, dtype: torch.dtype) -> LlamaForCausalLM:
+def make_model(path: Path, mesh: DeviceMesh, dtype: torch.dtype) -> Any:
     """A sharded model in float32 that computes in `dtype`. Its weights are not initialised: the gateway sets them."""
-    config, tp = LlamaConfig.from_json_file(path), mesh["tp"].size()
-    if config.model_type != "llama":
-        sys.exit(f"this example builds a llama, and {path} describes a {config.model_type}: adapt make_model")
+    config, tp = AutoConfig.from_pretrained(path), mesh["tp"].size()
+    if config.model_type not in ("llama", "qwen3"):
+        sys.exit(f"this example builds a llama or qwen3, and {path} describes a {config.model_type}: adapt make_model")
     if config.num_key_value_heads % tp or config.intermediate_size % tp:
         sys.exit(f"--tp must divide num_key_value_heads and intermediate_size in {path}")
     with torch.device("meta"):
-        model = LlamaForCausalLM(config)
+        model = AutoModelForCausalLM.from_config(config).float()
     plan = {name: ColwiseParallel() for name in ("self_attn.[qkv]_proj", "mlp.gate_proj", "mlp.up_proj")}
     plan |= {name: RowwiseParallel() for name in ("self_attn.o_proj", "mlp.down_proj")}
+    if config.model_type == "qwen3":  # each rank norms only its own heads, so the norms' gradients must be summed
+        plan["self_attn.[qk]_norm"] = SequenceParallel(sequence_dim=2, use_local_output=True)
     policy = MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32)
     for layer in model.model.layers:
         if tp > 1:
@@ -133,7 +135,7 @@ def make_model(path: Path, mesh: DeviceMesh, dtype: torch.dtype) -> LlamaForCaus
     return model
 
 
-def make_optimizers(model: LlamaForCausalLM, recipe: dict[str, Any]) -> list[torch.optim.Optimizer]:
+def make_optimizers(model: nn.Module, recipe: dict[str, Any]) -> list[torch.optim.Optimizer]:
     """Those of the run's recipe, for which its learning rate was chosen."""
     decay, kinds = recipe["weight_decay"], defaultdict(list)
     for name, each in model.named_parameters():

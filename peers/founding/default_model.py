@@ -90,9 +90,13 @@ class Qwen3(Llama):
     """
 
     def config(self, sequence_length: int) -> dict[str, object]:
-        key_value_heads = self.width // _HEAD_WIDTH // 2
-        differences = {"model_type": "qwen3", "head_dim": _HEAD_WIDTH, "num_key_value_heads": key_value_heads}
-        return super().config(sequence_length) | differences
+        return super().config(sequence_length) | {
+            "model_type": "qwen3",
+            "head_dim": _HEAD_WIDTH,
+            "num_key_value_heads": self.width // _HEAD_WIDTH // 2,
+            # If the run's tokenizer names no class, transformers would otherwise replace its rules with Qwen's.
+            "tokenizer_class": "PreTrainedTokenizerFast",
+        }
 
     def _attention_parameters(self) -> int:
         projections = 3 * self.width**2  # those of keys and values are half as wide

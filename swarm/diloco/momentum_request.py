@@ -103,6 +103,7 @@ class MomentumRequest:
             return self._is_asking
         self._sync_steps.append(sync_steps)
         is_decaying = self._decreases >= _MIN_DECREASES
+        is_constant = not self._decreases and not self._is_rising
         self._decreases = 0
 
         is_past_start = self._steps >= _MIN_STEPS
@@ -112,10 +113,10 @@ class MomentumRequest:
 
         if self._is_asking:
             self._needs_advice = False
-        is_overdue = self._steps >= _STEPS_BEFORE_ADVICE and not self._is_rising and not is_fine_tuning
-        if is_overdue and self._needs_advice:
+        is_overdue = self._needs_advice and self._steps >= _STEPS_BEFORE_ADVICE and not is_fine_tuning
+        if is_overdue and (is_constant or not are_results_prompt):
             self._needs_advice = False
-            self._tell(_NOT_ASKING.format(cause=_LATE_RESULTS if is_decaying else _CONSTANT_RATE))
+            self._tell(_NOT_ASKING.format(cause=_CONSTANT_RATE if is_constant else _LATE_RESULTS))
         return self._is_asking
 
     def apply_limits(self, groups: Groups, step: OuterStep | None) -> None:

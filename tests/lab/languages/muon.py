@@ -43,7 +43,7 @@ CHUNK_ELEMENTS = 2**15
 
 def updates(training: manifest.Training, cache: Path) -> Vector:
     """Return the updates (R, P, N), cached. The last peer is German and has AdamW, as a user's own loop may."""
-    path = cache / f"muon-{hashlib.sha256(repr(training).encode()).hexdigest()[:12]}.npy"
+    path = cache / f"muon-{hashlib.sha256(repr((SHAPES[-1], training)).encode()).hexdigest()[:12]}.npy"
     if not path.exists():
         np.save(cache / "unfinished-muon.npy", _train(training, cache))
         (cache / "unfinished-muon.npy").rename(path)

@@ -7,11 +7,12 @@ and compare it with plain training in one process.
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import LlamaConfig, LlamaForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from peers.training.muon import Muon
 from tests.long import LONG, lab_after
@@ -83,20 +84,23 @@ def test_no_rank_loads_files_that_one_cannot_see(start_job: StartJob, tmp_path: 
 
 
 def start_example(
-    start_job: StartJob, folder: Path, text: str, *, ranks: int, tp_degree: int
-) -> tuple[ScriptedGateway, LlamaForCausalLM]:
-    """Start the example job on a tiny Llama. Return its gateway, and a model in this process with the same weights."""
+    start_job: StartJob, folder: Path, text: str, *, ranks: int, tp_degree: int, model_type: str = "llama"
+) -> tuple[ScriptedGateway, Any]:
+    """Start the example job on a tiny model. Return its gateway, and a model in this process with the same weights."""
     torch.manual_seed(0)
-    config = LlamaConfig(
+    config = AutoConfig.for_model(
+        model_type,
         vocab_size=VOCABULARY,
         hidden_size=HIDDEN_SIZE,
         intermediate_size=22,
         num_attention_heads=2,
+        num_key_value_heads=2,
+        head_dim=HIDDEN_SIZE // 2,
         num_hidden_layers=1,
         tie_word_embeddings=True,
         initializer_range=0.3,
     )
-    model = LlamaForCausalLM(config)
+    model = AutoModelForCausalLM.from_config(config)
     model.config.save_pretrained(folder / "model")
     (folder / "text.txt").write_text(text)
 
@@ -107,12 +111,12 @@ def start_example(
     return gateway, model
 
 
-def token_losses(model: LlamaForCausalLM, tokens: list[int]) -> torch.Tensor:
+def token_losses(model: Any, tokens: list[int]) -> torch.Tensor:
     logits = model(torch.tensor([tokens[:-1]])).logits[0]
     return torch.nn.functional.cross_entropy(logits, torch.tensor(tokens[1:]), reduction="none")
 
 
-def train_in_this_process(model: LlamaForCausalLM, tokens: list[int], steps: int) -> float:
+def train_in_this_process(model: Any, tokens: list[int], steps: int) -> float:
     """Train with the hyperparameters that the scripted gateway announces, and return the last step's loss."""
     matrices = [parameter for parameter in model.model.layers.parameters() if parameter.ndim == 2]
     vectors = [parameter for parameter in model.parameters() if parameter.ndim == 1]
@@ -133,12 +137,17 @@ def train_in_this_process(model: LlamaForCausalLM, tokens: list[int], steps: int
 
 
 @LONG
-@pytest.mark.parametrize(("ranks", "tp_degree"), lab_after(1, [(4, 2), (2, 2), (2, 1), (1, 1)]))
+@pytest.mark.parametrize(
+    ("ranks", "tp_degree", "model_type"),
+    lab_after(1, [(4, 2, "qwen3"), (4, 2, "llama"), (2, 2, "llama"), (2, 1, "qwen3"), (1, 1, "llama")]),
+)
 def test_the_example_scores_and_steps_like_one_process(
-    start_job: StartJob, tmp_path: Path, ranks: int, tp_degree: int
+    start_job: StartJob, tmp_path: Path, ranks: int, tp_degree: int, model_type: str
 ) -> None:
     # A text of one letter makes all batches equal, whichever part of it a rank reads.
-    gateway, model = start_example(start_job, tmp_path, "a" * 2000, ranks=ranks, tp_degree=tp_degree)
+    gateway, model = start_example(
+        start_job, tmp_path, "a" * 2000, ranks=ranks, tp_degree=tp_degree, model_type=model_type
+    )
     sequence = [ord("a")] * (SEQUENCE_LENGTH + 1)
 
     # The job scores tokens as the model here does.

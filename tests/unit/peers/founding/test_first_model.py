@@ -1,9 +1,12 @@
 """Tests the model that a run gets if its founder chooses none: the largest that a gaming PC can train."""
 
 import json
+from pathlib import Path
 
 import msgspec
 import pytest
+from tokenizers import Tokenizer
+from transformers import AutoTokenizer
 
 from peers.founding.default_model import SHAPES, usual_memory_gb, with_default_model
 from peers.founding.families import choose_preset
@@ -13,11 +16,13 @@ from peers.founding.presets import with_home_link_settings
 from peers.machine.comparison import Fit
 from peers.machine.fit import hypothetical_peer
 from peers.models.initial_state import initial_state
+from peers.models.model import build
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
 from swarm.storage.placement import IN_MEMORY
 from tests.unit.charter import samples
+from tests.unit.peers.data.packing import write_tokenizer
 
 SMALLEST_SHAPE = SHAPES[-1]
 END_TOKEN_ID = 3
@@ -71,6 +76,15 @@ def test_parameters_are_counted_as_transformers_makes_them() -> None:
     state = initial_state(config_json, seed, charter.outer, charter.reduce)
 
     assert state.parameters == SMALLEST_SHAPE.parameters(vocabulary=256)
+
+
+def test_a_tokenizer_that_names_no_class_keeps_its_own_rules(tmp_path: Path) -> None:
+    folder = write_tokenizer("lower", tmp_path)
+    build(json.dumps(SMALLEST_SHAPE.config(sequence_length=64))).config.save_pretrained(folder)
+
+    loaded = AutoTokenizer.from_pretrained(folder)
+
+    assert loaded.encode("Two Words") == Tokenizer.from_file(str(folder / "tokenizer.json")).encode("Two Words").ids
 
 
 def test_all_249_iso_country_codes_and_the_code_for_no_country_are_jurisdictions() -> None:
