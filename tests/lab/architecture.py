@@ -63,7 +63,7 @@ class Training(msgspec.Struct, frozen=True):
         swarm = Swarm(speeds=(1.0,) * PEERS, rounds=rounds, delay_steps=_DELAY_STEPS)
 
         model = build(charter.model.config_json, self.task.seed)
-        train_swarm(model, charter, swarm, partial(self.task.batches, batch_size=training.batch_size))
+        train_swarm(model, charter, swarm, partial(self.task.batches, batch_size=training.batch_size), self.label)
         return (self.task.score(model),)
 
 

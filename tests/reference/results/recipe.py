@@ -258,3 +258,20 @@ def own_loop_losses() -> Rows:
         f"{mean(old_text['0.11']):.3f} with the plain mean."
     )
     yield Source(name)
+
+
+@table("QK-norm and grouped keys", "Simulated")
+def architecture_losses() -> Rows:
+    """Four peers train the smallest default model, and a plain Llama of its size, on 768,000 characters of Shakespeare
+    with the charter that `found` plans. Losses are in nats, as means of three seeds. So small a run shows that the
+    default does no harm, but cannot show the stability that QK-norm gives to large ones.
+    """
+    name = "architecture.json"
+    models = read(name)["models"]
+    yield "model", "parameters", "CPU s", "loss", "change", "by seed"
+    for key, label in (("llama", "Llama"), ("default", "Qwen 3, the default")):
+        model = models[key]
+        changes = changes_percent(model["losses"], models["llama"]["losses"])
+        cells = ("baseline", "") if key == "llama" else _format_changes(changes)
+        yield label, f"{model['parameters']:,}", f"{model['cpu_s']:.0f}", f"{mean(model['losses']):.3f}", *cells
+    yield Source(name)
