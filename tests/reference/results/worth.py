@@ -9,6 +9,8 @@ from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
 from tests.reference.results.table import Rows, Source, format_verdict, read, table
 
+_SCORED_TEXTS = {"german": "German fortunes", "english": "English fortunes", "english_manual": "Python's manual"}
+
 
 def read_scaling(name: str) -> scaling_report.Document:
     return msgspec.convert(read(name), scaling_report.Document, str_keys=True)
@@ -118,14 +120,30 @@ def continued_pretraining() -> Rows:
     """
     name = "continued/smollm2-135m.json"
     document = read(name)
-    labels = {"german": "German fortunes", "english": "English fortunes", "english_manual": "Python's manual"}
-
     yield "loss, nats a token", "original", "export", "change"
-    for text, label in labels.items():
+    for text, label in _SCORED_TEXTS.items():
         loss_before = document["before"]["loss"][text]
         loss_after = document["after"]["loss"][text]
         yield label, f"{loss_before:.3f}", f"{loss_after:.3f}", f"{document['change_percent'][text]:+.1f} %"
     yield Source(name)
+
+
+@table("Replay in a consortium", "Measured")
+def replay_in_a_consortium() -> Rows:
+    """Three real members continue pythia-14m under secure sums, each on its own third of the German fortunes. They do
+    so once without replay, and once with English fortunes at the default share. The table gives the change in loss on
+    5,000 unseen tokens of each text, so a positive change is forgetting. Each run has one seed and about 28,000 tokens.
+    """
+    name = "continued/replay.json"
+    document = read(name)
+    yield "loss, nats a token", "original", "without replay", "with replay", "forgetting at least halved"
+    for text, label in _SCORED_TEXTS.items():
+        loss_before = document["before"][text]
+        without_replay = document["runs"]["without_replay"]["loss"][text] - loss_before
+        with_replay = document["runs"]["with_replay"]["loss"][text] - loss_before
+        verdict = format_verdict(with_replay <= without_replay / 2) if without_replay > 0 else ""
+        yield label, f"{loss_before:.3f}", f"{without_replay:+.3f}", f"{with_replay:+.3f}", verdict
+    yield Source(name, "make lab NAME=replay")
 
 
 @table("The worth of peers that continue a model", "Simulated")
