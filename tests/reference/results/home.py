@@ -1,6 +1,7 @@
 """Result tables on public runs of home PCs. Each docstring is printed with its table, as `table.py` explains."""
 
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from benchmarks.home.report import FIGURES, ROUGH_FIGURES, format_figure
@@ -123,6 +124,31 @@ def rough_day() -> Rows:
     - Text downloads use bandwidth. Both servers hold all the text, and arriving PCs know both addresses.
     """
     return _compare_simulations("home/rough", ROUGH_FIGURES)
+
+
+@table("Short rounds for a fast swarm", "Simulated")
+def short_rounds() -> Rows:
+    """This checks what `found --public --peers 50 --tflops 30 --tokens 100B` plans for a billion parameters, with the
+    links and assumptions of the plain day, but only one server. 48 PCs arrive together, and rounds are long while they
+    download the state. Two newcomers follow once all of those count.
+
+    ![The PCs that count, and the length of the rounds](RESULTS/plan/home.png)
+    """
+    name = "plan/home.json"
+    run = read(name)
+    yield "figure", "value"
+    yield "simulated hours", _format_simulated_hours(run)
+    for field in ("forks", "compute_share", "counted_share", "newcomer_s", "on_time_share", "server_bytes_per_day"):
+        title, _ = FIGURES[field]
+        yield title, _format_judged_figure(run, field)
+
+    lengths_s = [length_s for _, counted, length_s in run["samples"] if counted >= 0.9 * run["setup"]["peers"]]
+    yield (
+        f"Rounds are planned to take {run['round_seconds']:.0f} s. The {len(lengths_s)} that count at least nine "
+        f"tenths of the PCs take {min(lengths_s)} to {max(lengths_s)} s, with a median of {median(lengths_s):.0f} s."
+    )
+    yield f"The last PC of the crowd waits {format_figure('return_s', run['return_s'])} until it counts."
+    yield Source(name, "make lab NAME=plan")
 
 
 @table("One slow link", "Simulated")
