@@ -4,13 +4,14 @@
 broken PCs, shows other figures than a plain one.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 from rich.table import Table
 
-from benchmarks.home.day import DAY_S, HOUR_S, MAX_DOWNLOADING, MINUTE_S, hosts, outages
+from benchmarks.home.day import DAY_S, HOUR_S, MAX_DOWNLOADING, MINUTE_S, Host, hosts, outages
 from benchmarks.home.figures import Document
 from benchmarks.report import render_png, table
 from peers.terminal.figures import format_count, format_size
@@ -136,16 +137,20 @@ def _notes(document: Document) -> list[str]:
     return notes
 
 
-def plot(document: Document) -> bytes:
-    """Plot how many PCs are on and how many count, and the time from round to round. Return the picture as PNG."""
-    return render_png(_draw, document, (8.4, 5.2), dpi=130)
+def plot(document: Document, machines: Sequence[Host] = ()) -> bytes:
+    """Plot how many PCs are on and how many count, and the time from round to round. Return the picture as PNG.
+
+    `machines` are those that were played, unless the document's setup has drawn them.
+    """
+    draw = partial(_draw, machines=machines or hosts(document.setup))
+    return render_png(draw, document, (8.4, 5.2), dpi=130)
 
 
-def _draw(figure: Any, document: Document) -> None:
+def _draw(figure: Any, document: Document, machines: Sequence[Host]) -> None:
     setup = document.setup
     times_T = np.linspace(0, setup.days * DAY_S, 2000)
     pcs_on_T = np.zeros(times_T.size, int)
-    for host in hosts(setup):
+    for host in machines:
         if host.kind != "server":
             for stay in host.stays:
                 pcs_on_T += (stay.from_s <= times_T) & (times_T < stay.to_s)

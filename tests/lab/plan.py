@@ -53,8 +53,9 @@ def main() -> int:
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0, "nat_share": 0.8, "night_share": 0.8}
     setup = day.Setup(peers=PEERS, days=0.06, seed=0, servers=1, **links)
     charter = lone_founders_charter(OPTIONS, 10**9)
-    document = play(charter, setup, print_progress, hosts=draw_hosts(setup))
-    save(options.out, "home", document, report.plot(document))
+    hosts = draw_hosts(setup)
+    document = play(charter, setup, print_progress, hosts=hosts)
+    save(options.out, "home", document, report.plot(document, hosts))
     show(document, report.lines(document), as_json=False)
     return 1 if document.forks or document.errors else 0
 
