@@ -1,9 +1,9 @@
 """Checks the limits on the length of owners' means with real updates: `make lab NAME=lengths`.
 
 Two tiny transformers learn fortunes from scratch, in the scenario of `tests/simulated/update_lengths.py`: one with
-pythia's vocabulary, and one with bytes. Peers read German or Russian, and the one with rare tokens Chinese. Fails if an
-honest run loses an attempt or a mean, or if a negated, noisy or halved mean would pass. Needs `apt-get`, the Hugging
-Face hub and 4 GB of memory.
+pythia's vocabulary under today's rules, and one with bytes under the older check by inner products. Peers read German
+or Russian, and the one with rare tokens Chinese. Fails if an honest run loses an attempt or a mean, or if a negated,
+noisy or halved mean would pass that check. Needs `apt-get`, the Hugging Face hub and 4 GB of memory.
 
 Shape letters: N elements of the model, T tokens.
 """
@@ -11,7 +11,7 @@ Shape letters: N elements of the model, T tokens.
 import argparse
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,15 +24,15 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.models.model import load_vector
+from swarm.charter.manifest import Charter, Mean
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
+from tests.governing import change_charter
 from tests.lab.languages.updates import MODEL, fortunes
 from tests.simulated.update_lengths import RARE_TOKENS_PEER, STEP_TOKENS, EventfulRun, Fleet, Phase, spoilt_copies
 from tests.summary import write_summary
 
 _SIZES = {"intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
-_MODELS = ({"hidden_size": 16}, 16_384), ({"hidden_size": 128, "vocab_size": 256}, 4096)
-"""Two models, each as its changes to pythia's config and the number of elements in its chunks."""
 _WARMUP_STEPS = 500
 _CROWD = 50
 _TEXTS = 2000
@@ -77,9 +77,14 @@ class Transformer:
         gather(self._named, weights_N)
 
 
-def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
+def with_inner_products(charter: Charter) -> Charter:
+    """Return the charter with the check that earlier releases made instead of verifying means."""
+    return change_charter(charter, reduce={"verified": False}, aggregation=Mean(guarded=True, checked=True))
+
+
+def measure(learner: Transformer, chunk_elements: int, edit_charter: Callable[[Charter], Charter]) -> dict[str, Any]:
     async def play() -> list[Phase]:
-        fleet = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH_OUTER)
+        fleet = Fleet(learner, chunk_elements, _WARMUP_STEPS, outer=FROM_SCRATCH_OUTER, edit_charter=edit_charter)
         return await EventfulRun(fleet, _CROWD, lambda phase: print(phase, flush=True)).play()
 
     with memoised(), spoilt_copies() as verdicts_by_fault:
@@ -92,6 +97,7 @@ def measure(learner: Transformer, chunk_elements: int) -> dict[str, Any]:
         "faults": {
             name: {"means": len(rows), "refused": sum(row[1] for row in rows), "range": [min(rows)[0], max(rows)[0]]}
             for name, rows in verdicts_by_fault.items()
+            if rows
         },
     }
 
@@ -104,10 +110,13 @@ def main() -> int:
     options.cache.mkdir(parents=True, exist_ok=True)
     machine = fingerprint()
     current_commit()  # remembers the commit now, because the code may change during the run
-    models = [measure(Transformer(options.cache.resolve(), sizes), elements) for sizes, elements in _MODELS]
+    cache = options.cache.resolve()
+    checked = measure(Transformer(cache, {"hidden_size": 128, "vocab_size": 256}), 4096, with_inner_products)
+    verified = measure(Transformer(cache, {"hidden_size": 16}), 16_384, lambda charter: charter)
+    models = [verified, checked]
     write_summary(options.out, machine, "python -m tests.lab.lengths", {"models": models})
-    print(to_json({"faults": [model["faults"] for model in models]}))
-    faults = [model["faults"][name] for model in models for name in _MUST_FAIL]
+    print(to_json({"faults": checked["faults"]}))
+    faults = [checked["faults"][name] for name in _MUST_FAIL]
     is_hindered = any(phase.refused or phase.failed_attempts for model in models for phase in model["phases"])
     return int(is_hindered or any(fault["refused"] < fault["means"] for fault in faults))
 

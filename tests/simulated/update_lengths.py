@@ -121,8 +121,10 @@ class Fleet:
         servers: int = SERVERS,
         outer: Outer = OVERLAPPED_OUTER,
         round_s: float = ROUND_S,
+        edit_charter: Callable[[Charter], Charter] = lambda charter: charter,
     ) -> None:
-        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps, servers, outer, round_s))
+        charter = charter_for(learner.base_N, chunk_elements, warmup_steps, servers, outer, round_s)
+        self.sim = Simulation(edit_charter(charter))
         self.sim._base_N = learner.base_N.copy()
         self._learner = learner
         self.steps: dict[int, int] = {}
