@@ -51,7 +51,7 @@ def _compare_with_target(estimate: Any, target_share: float) -> str:
 @table("Speed on gaming GPUs", "Predicted")
 def cuda_speeds() -> Rows:
     """**No real GPU has run Tapestry**, so expect these speeds to be off by a fifth. They are calculated from the
-    kernels of a compiled training step, traced on fake CUDA tensors. The default run has 518 million parameters and
+    kernels of a compiled training step, traced on fake CUDA tensors. The default run has 514 million parameters and
     uses Muon. The last column checks that the trainer never chooses a mode more than 5 % slower than another that fits.
 
     The calculation makes these assumptions:
