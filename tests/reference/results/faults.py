@@ -310,26 +310,17 @@ def norm_limits() -> Rows:
 
 @table("Wrong means", "Simulated")
 def wrong_means() -> Rows:
-    """Receivers also check that a mean agrees with the updates that went into it, using inner products that the chunk's
-    owner signs. For every honest mean of two training runs, the benchmark makes several wrong ones and checks them too.
-    An exact mean has an agreement of 1. The last two rows show that a moderate amount of noise goes undetected.
+    """In older runs without verified means, receivers check that a mean agrees with the updates that went into it,
+    using inner products that the chunk's owner signs. For every honest mean of a tiny transformer's training, the
+    benchmark makes several wrong ones and checks them too. An exact mean has an agreement of 1. The last two rows show
+    that a moderate amount of noise goes undetected. So do some doubled means if most of a model is embeddings.
     """
     name = "faults/lengths.json"
-    models = read(name)["models"]
-
-    header = ["mean"]
-    for model in models:
-        size = f"{model['parameters'] / 1e6:.1f} M"
-        header += [f"{size}: agreement", f"{size}: refused"]
-    yield header
-
-    for fault in models[0]["faults"]:
-        cells = [fault]
-        for model in models:
-            outcome = model["faults"][fault]
-            lowest, highest = outcome["range"]
-            cells += [f"{lowest:.2f} to {highest:.2f}", f"{outcome['refused']:,} of {outcome['means']:,}"]
-        yield cells
+    _, checked = read(name)["models"]
+    yield "mean", "agreement", "refused"
+    for fault, outcome in checked["faults"].items():
+        lowest, highest = outcome["range"]
+        yield fault, f"{lowest:.2f} to {highest:.2f}", f"{outcome['refused']:,} of {outcome['means']:,}"
     yield Source(name)
 
 
