@@ -2,7 +2,8 @@
 
 Each setting has a *ladder* of values. The search takes the settings in turn, and moves along each ladder for as long as
 the loss falls. Unlike `benchmarks.scaling.worth.tune`, it makes only one pass, which keeps the lab within its time.
-A peer's batch comes last, because a smaller one makes all later trials slower.
+For the same reason it begins at the best known settings. A peer's batch comes last, because a smaller one makes all
+later trials slower.
 """
 
 import math
@@ -37,13 +38,13 @@ SPACES = {
     # The batch is that of all ranks together, so one machine alone gets the same settings.
     "ddp": Space(
         Alone,
-        Muon(batch_size=32, rate=0.008, momentum=0.8),
+        Muon(batch_size=16, rate=0.016, momentum=0.8),
         {"rate": _RATES, "batch_size": (16, 32, 64, 128), "momentum": _MOMENTA},
     ),
     # Outer momentum multiplies the weight decay, and oscillates against a high inner momentum.
     "torchft": Space(
         LocalSteps,
-        LocalMuon(batch_size=8, rate=0.004, momentum=0.5, weight_decay=0.03, outer_momentum=0.7),
+        LocalMuon(batch_size=8, rate=0.016, momentum=0.5, weight_decay=0.03, outer_momentum=0.7),
         {
             "rate": _RATES,
             "outer_momentum": (0.0, 0.5, 0.7, 0.8, 0.9),
@@ -55,7 +56,7 @@ SPACES = {
     ),
     "hivemind": Space(
         LocalSteps,
-        LocalMuon(batch_size=8, rate=0.008, momentum=0.8),
+        LocalMuon(batch_size=8, rate=0.016, momentum=0.95),
         {"rate": _RATES, "momentum": _MOMENTA, "batch_size": _PEER_BATCHES},
     ),
 }
@@ -94,7 +95,8 @@ async def search(space: Space, loss_of: Callable[[Muon], Awaitable[float]]) -> S
         for direction in (1, -1):
             while 0 <= position + direction < len(ladder):
                 neighbour = replace(best, **{name: ladder[position + direction]})
-                if await remembered_loss(neighbour) >= await remembered_loss(best):
+                # An equal loss does not end the search, which can thus leave a range of settings that all diverge.
+                if await remembered_loss(neighbour) > await remembered_loss(best):
                     break
                 best = neighbour
                 position += direction

@@ -6,7 +6,9 @@ The founder states only the model, the tokens, and the number and speed of the m
 
 import json
 import math
+import os
 import sys
+import time
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
@@ -22,6 +24,7 @@ from transformers import AutoModelForCausalLM
 import swarm
 from benchmarks.workers import process_group
 from peers.data.byte_tokens import END, byte_tokenizer
+from peers.founding.hyperparameters import round_to_two_digits
 from swarm import events
 from swarm.charter import files
 from tests.lab.continued.peers import run_tapestry
@@ -36,7 +39,7 @@ from tests.lab.shakespeare.measuring import (
     wait_for_all_ranks,
     weights_of,
 )
-from tests.lab.shakespeare.recipes import LOOP_SOURCES, NanoGpt, train
+from tests.lab.shakespeare.recipes import LOOP_SOURCES, NanoGpt, make_step, train
 from tests.lab.shakespeare.task import LENGTH, PEERS, Task, new_model, write_config
 from tests.processes.commands import (
     Peer,
@@ -49,8 +52,7 @@ from tests.processes.commands import (
 
 _SOURCES = (*LOOP_SOURCES, "tests.lab.shakespeare.measuring", __name__, "bootstrap", "peers", "swarm")
 _NAMES = ("berlin", "bonn", "kiel", "ulm")
-_TFLOPS = 0.01
-"""The speed of a peer that has half a slow core."""
+_TIMED_STEPS = 20
 _POLL_S = 0.5
 _POLICY = """version = 2
 
@@ -107,7 +109,7 @@ class BuiltIn(msgspec.Struct, frozen=True):
             people = ["--corpus", "packed", "--public"]
 
         model = ("--config", write_config(Path("config.json")))
-        plan = ("--tokens", self.task.tokens, "--peers", PEERS, "--tflops", _TFLOPS)
+        plan = ("--tokens", self.task.tokens, "--peers", PEERS, "--tflops", _measure_tflops(self.task))
         run_tapestry("found", "run", "--name", "Shakespeare", *model, *plan, *people, *self.options)
 
     def _train(self) -> list[Peer]:
@@ -169,6 +171,26 @@ class OwnLoops(msgspec.Struct, frozen=True):
             wait_for_all_ranks()  # the whole run is so short that a few seconds' lead would matter
             train(model, optimizer, recipe, self.task.batches(rank, recipe.batch_size), steps)
         return optimizer.final_round, weights_of(model)
+
+
+def _measure_tflops(task: Task) -> float:
+    """Return a peer's speed as the manual defines it for `--tflops`, given that the peers share this machine's cores.
+
+    The length of a round follows from it, so a fixed figure would give a faster machine fewer averagings.
+    """
+    model = new_model()
+    recipe = NanoGpt()
+    optimizer = recipe.optimizer(model)
+    batches = task.batches(0, recipe.batch_size)
+    make_step(model, optimizer, next(batches), recipe.rate)  # the first step also allocates memory
+
+    began_s = time.perf_counter()
+    for _ in range(_TIMED_STEPS):
+        make_step(model, optimizer, next(batches), recipe.rate)
+    tokens_per_s = _TIMED_STEPS * recipe.batch_size * LENGTH / (time.perf_counter() - began_s)
+
+    share_of_core = min(1.0, len(os.sched_getaffinity(0)) / PEERS)
+    return round_to_two_digits(6 * model.num_parameters() * tokens_per_s * share_of_core / 1e12)
 
 
 def _write_text(folder: Path, text: bytes) -> Path:
