@@ -140,8 +140,9 @@ def pack_corpus(
         lines += ["next, to train on it at home:", f"tapestry join INVITE --data {shell_word(out)}"]
     else:
         command = _found_command(out, tokenizer, chat_template)
-        choice = " (without --adopt, it trains a new model)" if " --adopt " in command else ""
-        lines += [f"next, to found a run that passes it on to anybody{choice}:", command]
+        if "--adopt" in command.split():
+            lines.append("`tapestry found --adopt` continues the tokenizer's model: omit that option for a new one")
+        lines += ["next, to found a run that passes it on to anybody:", command]
     print_result(_corpus_json(out, packed.corpus) | extra_fields, "\n".join(map(printable, lines)), as_json=json)
 
 
