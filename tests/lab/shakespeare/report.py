@@ -8,17 +8,17 @@ from rich.table import Table
 from benchmarks.report import MUTED, render_png, table, with_range
 from tests.lab.shakespeare.verdict import ALONE_WORTHS, ARMS, Row
 
+HEADER = ("arm", "tokens", "loss", "worth", "averagings", "MB sent by a peer", "CPU s")
 _OUR_COLOUR = "#1f6feb"
 _RIVAL_COLOUR = "#d1600a"
 _PANEL_TITLES = {"alone-nanogpt": "nanoGPT's recipe (AdamW)", "alone-muon": "Muon"}
 
 
 def as_table(rows: Sequence[Row]) -> Table:
-    header = ("arm", "tokens", "loss", "worth", "averagings", "MB sent by a peer", "CPU s")
-    return table(header, map(_cells, rows))
+    return table(HEADER, map(format_row, rows))
 
 
-def _cells(row: Row) -> tuple[str, ...]:
+def format_row(row: Row) -> tuple[str, ...]:
     bounds = (min(row.losses), max(row.losses)) if len(row.losses) > 1 else ()
     return (
         ARMS[row.arm].title,
