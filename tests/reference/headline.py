@@ -7,7 +7,7 @@ from benchmarks.scaling.swarms import DEFAULTS, PUBLIC
 from peers.founding.default_model import planned_llama_runs
 from peers.machine.fit import hypothetical_peer, largest_by_memory_mode
 from tests.reference.markdown import anchor, format_table
-from tests.reference.results import allreduce, clusters, home, memory, race, worth
+from tests.reference.results import allreduce, clusters, home, memory, race, shakespeare, worth
 from tests.reference.results.table import Table, list_results, read
 
 
@@ -36,6 +36,21 @@ def _summarise_speedup() -> _Row:
         "Speed-up of 8 peers over one GPU",
         f"**{on_home_links} times** on home links, {with_defaults} with more frequent averaging",
         _format_basis(worth.swarm_worth, page="training", conditions=f"{scaling.parameters:,} parameters"),
+    )
+
+
+def _summarise_equal_tokens() -> _Row:
+    rows = {row["arm"]: row for row in read("shakespeare.json")["rows"]}
+    ours = rows["built-in"]
+    comparisons = []
+    for arm, name in (("ddp-muon", "DDP"), ("hivemind", "hivemind")):
+        loss_percent = 100 * (ours["loss"] / rows[arm]["loss"] - 1)
+        bytes_percent = 100 * ours["sent_bytes_per_peer"] / rows[arm]["sent_bytes_per_peer"]
+        comparisons.append(f"**{loss_percent:+.0f} %** against {name}, with {bytes_percent:.0f} % of its bytes")
+    return _Row(
+        "Loss of 4 peers on equal tokens",
+        "; ".join(comparisons),
+        _format_basis(shakespeare.equal_tokens, page="training", conditions="tiny model, tuned rivals"),
     )
 
 
@@ -96,6 +111,7 @@ def table() -> str:
     """Return the table as Markdown."""
     rows = [
         _summarise_speedup(),
+        _summarise_equal_tokens(),
         _summarise_race(),
         _summarise_allreduce(),
         _summarise_home_pcs(),

@@ -20,6 +20,7 @@ from tests.reference.results import (
     recipe,
     rerankers,
     scores,
+    shakespeare,
     speed,
     worth,
 )
@@ -65,7 +66,7 @@ def generated() -> dict[Path, str]:
         "recipe": settings.generate_recipe_page(),
         "events": events.generate_page(),
         "python": python.generate_page(),
-        "results/training": _generate_results_page("training", worth, race, recipe),
+        "results/training": _generate_results_page("training", worth, shakespeare, race, recipe),
         "results/network": _generate_results_page("network", allreduce, home, quote),
         "results/faults": _generate_results_page("faults", faults),
         "results/hardware": _generate_results_page("hardware", memory, speed),
