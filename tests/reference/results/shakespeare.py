@@ -20,15 +20,15 @@ def equal_tokens() -> Rows:
 
     ![The loss of each way to train, beside that of one machine](RESULTS/shakespeare.png)
 
-    - The four processes share two cores, so the table compares no speeds. The rivals wait for every averaging, which
-      is free here. Tapestry's peers train on, and the built-in trainers get a result over half a round late.
-    - Tapestry's rounds follow the clock, so its losses depend on the machine. Own loops average every five seconds,
-      or every three in the row with shorter rounds, which is the only one with a changed setting.
+    - The four peers share two cores, so the table does not compare speed. The rivals wait for every averaging, which
+      costs them no tokens. The built-in trainers keep training, and get each result over half a round late.
+    - Tapestry's losses depend on the machine, because most of its rounds last a fixed time. Own loops average every
+      five seconds by default, and every three in the row with shorter rounds.
     - The rivals were tuned on half the tokens, so their rate can be too high for the whole run. The *bare loop* shows
       this: it is one process with the built-in trainer's rate and batch, and beats the tuned machine.
     - With one peer late and one killed, about three train at a time, so each makes more of the steps.
-    - The simulator is that of `tapestry bench scaling`. It has no clock, so it is told the real run's number of rounds
-      and the delay of their results.
+    - The row *simulator* is simulated, by the code behind `tapestry bench scaling`. That has no clock, so it is given
+      the real run's number of rounds and the delay of their results.
     - Bytes include all headers and what servers send. torchft sends float32, because it quantises only on GPUs.
     """
     yield report.HEADER
