@@ -78,6 +78,7 @@ def preset_for_gradients(preset: Preset) -> Preset:
             inner_steps=options.inner_steps,
             round_seconds=options.round_seconds or 0.0,
             min_round_tokens=0,
+            min_round_steps=0,
             fragments=1,
             waits=True,
             late="drop",  # a gradient belongs to the weights at which it was computed

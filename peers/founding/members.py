@@ -149,7 +149,8 @@ def _with_equal_steps(charter: Charter, options: RunOptions) -> Charter:
     warmup_steps = math.ceil(training.recipe.warmup_steps / len(charter.members))
     if rounds:
         warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * rounds * training.inner_steps))
-    training = replace(training, round_seconds=0.0, recipe=replace(training.recipe, warmup_steps=warmup_steps))
+    optimizer_settings = replace(training.recipe, warmup_steps=warmup_steps)
+    training = replace(training, round_seconds=0.0, min_round_steps=0, recipe=optimizer_settings)
 
     decay = usual_decay(rounds * training.fragments) if rounds else charter.lr_decay
     return replace(charter, training=training, lr_decay=decay)

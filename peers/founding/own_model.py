@@ -1,9 +1,11 @@
 """Chooses the settings of a run whose members bring their own model and loop (`found --adopt FILE.safetensors`).
 
-Nothing is known of such a model's speed, rate or data. So rounds begin after a fixed time instead of a number of steps,
-and the outer step is the plain mean until the loops themselves ask for momentum (`swarm.diloco.momentum_request`).
+Nothing is known of such a model's speed, rate or data. So rounds begin after a time instead of a number of steps, and
+the outer step is the plain mean until the loops themselves ask for momentum (`swarm.diloco.momentum_request`). Momentum
+gains from frequent averaging, so the rounds of such a run are as short as the loops' speed and distance allow.
 """
 
+import math
 from typing import Any
 
 from msgspec.structs import replace
@@ -12,7 +14,7 @@ from peers.data.tokenizer import TOKENIZER_NAME
 from peers.founding.claims import with_bounded_claims
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec
-from peers.founding.presets import Preset, link_round_seconds
+from peers.founding.presets import MIN_INNER_STEPS, Preset, link_round_seconds
 from peers.models.hub import CONFIG_NAME
 from peers.terminal.figures import format_count
 from swarm.charter.manifest import Charter, Mean, Model, Nesterov, Quorum, RateDecay, Weights
@@ -20,8 +22,10 @@ from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
 from swarm.errors import UsageError
 
-_MIN_ROUND_S = 5.0
+_MIN_FIXED_ROUND_S = 5.0
 """This leaves a CPU time for some steps of a small network."""
+_MIN_EXTENDED_ROUND_S = 2.0
+"""Loops can extend this to 16 seconds, which is enough for peers on different continents."""
 _DEFAULT_RATE = 1e-3
 """The default of torch's AdamW."""
 OWN_LOOP_OUTER = Nesterov(lr=1.0, momentum=0.7, schedule="on_request", state_dtype="bfloat16")
@@ -75,10 +79,22 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
     training = replace(training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
 
-    # The time that a round needs on the links depends on the fragments and the codec.
-    usual_s = min(MAX_ROUND_S, max(_MIN_ROUND_S, link_round_seconds(charter, options.link_mbit)))
-    training = replace(training, round_seconds=options.round_seconds or usual_s)
-    return with_needs(with_bounded_claims(replace(charter, training=training), options))
+    return with_needs(with_bounded_claims(_with_round_length(charter, options), options))
+
+
+def _with_round_length(charter: Charter, options: RunOptions) -> Charter:
+    """Return the draft, whose fragments and codec are known, with rounds that suit the links and the loops."""
+    training = charter.training
+    if options.round_seconds:
+        return replace(charter, training=replace(training, round_seconds=options.round_seconds))
+
+    links_s = min(MAX_ROUND_S, link_round_seconds(charter, options.link_mbit))
+    if not charter.has_momentum_on_request:
+        return replace(charter, training=replace(training, round_seconds=max(_MIN_FIXED_ROUND_S, links_s)))
+
+    round_steps = math.ceil(MIN_INNER_STEPS / training.fragments)
+    training = replace(training, round_seconds=max(_MIN_EXTENDED_ROUND_S, links_s), min_round_steps=round_steps)
+    return replace(charter, training=training)
 
 
 PRESET = Preset(_complete, tries_new_models=False, saves_corpus_locations=False)
@@ -113,6 +129,9 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
 def describe_due(charter: Charter) -> str:
     """Return when a round is due, with the option that changes it."""
     training = charter.training
+    if training.min_round_steps:
+        longest_s = training.longest_round_s
+        return f"every {training.round_seconds:g} to {longest_s:g} s, as the loops' speed requires (--round-seconds)"
     if training.round_seconds:
         return f"every {training.round_seconds:g} s (--round-seconds)"
     return f"after {format_count(training.round_steps, 'step')} of every peer (--inner-steps)"

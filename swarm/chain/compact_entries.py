@@ -65,9 +65,11 @@ def may_be_compact(participant: Participant) -> bool:
     """Return whether a participant's join may be replaced by a compact entry.
 
     Only a volunteer's may. It must also state no spent privacy budget, because its author needs to read that back from
-    the records (`swarm.node.training.spending`). Nor has a compact entry room for a checksum of batches.
+    the records (`swarm.node.training.spending`). Nor has a compact entry room for a checksum of batches, or for a
+    request to extend the rounds.
     """
-    return participant.member == OPEN_MEMBER and not participant.adds_noise and not participant.first_batches
+    states_more = participant.adds_noise or participant.first_batches or participant.wanted_round_s
+    return participant.member == OPEN_MEMBER and not states_more
 
 
 def pack_entries(participants: Iterable[Participant]) -> bytes:

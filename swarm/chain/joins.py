@@ -86,6 +86,8 @@ def _check_figures(join: wire.Join, run: Run) -> None:
         raise ProtocolError("a join with an impossible rate")
     if not 0 <= join.reduce_s <= wire.MAX_ROUND:
         raise ProtocolError("a join with an impossible deadline")
+    if not 0 <= join.wanted_round_s <= wire.MAX_ROUND:
+        raise ProtocolError("a join that asks for an impossible length of a round")
 
     needs_mask_key = run.secure is not None and join.contributes
     if len(join.mask_key) != (KEY_BYTES if needs_mask_key else 0):
@@ -142,6 +144,7 @@ def participant_of(peer: PeerId, join: wire.Join) -> Participant:
         optimizer=join.optimizer,
         wants_momentum=join.wants_momentum,
         first_batches=join.first_batches,
+        wanted_round_s=join.wanted_round_s,
     )
 
 

@@ -68,5 +68,7 @@ class Participant:
     """Whether the peer's loop asks for outer momentum, and lowers its own momentum in return."""
     first_batches: int = 0
     """The checksum of its loop's first batches, or 0 if it states none."""
+    wanted_round_s: float = 0.0
+    """The length to which the peer asks to extend the rounds, or 0 if it does not."""
     is_surplus: bool = False
     """Whether the join has announced an update, but it is the turn of its member's other peers (`member_turns.py`)."""

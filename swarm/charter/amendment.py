@@ -41,7 +41,7 @@ _DIGEST_CHARACTERS = 64
 MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "needs": (),
     "run": ("expires", "final_rounds", "scoring_seconds", "description", "contact", "install_from", "page"),
-    "training": ("round_seconds", "min_round_tokens", "inner_lr", "waits"),
+    "training": ("round_seconds", "min_round_tokens", "min_round_steps", "inner_lr", "waits"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms", "verified"),
     "aggregation": ("checked", "group_size", "kappa", "floor_steps", "peers_per_member"),

@@ -146,6 +146,9 @@ class Training(_Part, frozen=True, kw_only=True):
     """If all peers together are too slow for this many tokens in `round_seconds`, rounds are extended to fit them, up
     to eight times that length or five minutes. The plan then takes hardly more rounds and traffic than its
     founder expected. With 0, rounds are never extended. This needs `run.rests_after_plan`."""
+    min_round_steps: int = 0
+    """For trainers of unknown speed. Rounds are extended, within the same limit, until half of the trainers make this
+    many steps in one, and get each result within a quarter of the time between two averagings of those weights."""
 
     @property
     def due(self) -> Literal["seconds", "tokens", "steps"]:
@@ -163,15 +166,20 @@ class Training(_Part, frozen=True, kw_only=True):
 
     @property
     def longest_round_s(self) -> float:
-        """The length of a timed round that is extended as far as `min_round_tokens` allows."""
-        if not self.min_round_tokens:
+        """The length of a timed round that is extended as far as possible."""
+        if not (self.min_round_tokens or self.min_round_steps):
             return self.round_seconds
         return max(self.round_seconds, min(_MAX_EXTENSION_FACTOR * self.round_seconds, MAX_USUAL_ROUND_S))
 
-    def round_s_at(self, tokens_per_s: float) -> float:
-        """Return the length of a timed round for peers with this speed together, where 0 means unknown."""
+    def round_s_at(self, tokens_per_s: float, wanted_s: float = 0.0) -> float:
+        """Return the length of a timed round.
+
+        Args:
+            tokens_per_s: The speed of all peers together, or 0 if it is unknown.
+            wanted_s: The length that the trainers ask for under `min_round_steps`.
+        """
         needed_s = self.min_round_tokens / tokens_per_s if tokens_per_s else 0.0
-        return min(max(self.round_seconds, needed_s), self.longest_round_s)
+        return min(max(self.round_seconds, needed_s, wanted_s), self.longest_round_s)
 
 
 class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind"):

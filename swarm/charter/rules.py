@@ -437,6 +437,9 @@ def _check_round_timing(charter: manifest.Charter) -> None:
     check_number("training.min_round_tokens", training.min_round_tokens, 0, MAX_RUN_TOKENS)
     if training.min_round_tokens and not (training.round_seconds and charter.run.rests_after_plan):
         raise CharterError("training.min_round_tokens needs training.round_seconds and run.rests_after_plan = true")
+    check_number("training.min_round_steps", training.min_round_steps, 0, MAX_INNER_STEPS)
+    if training.min_round_steps and not training.round_seconds:
+        raise CharterError("training.min_round_steps needs training.round_seconds")
     if training.round_seconds:
         check_number("training.round_seconds", training.round_seconds, MIN_ROUND_S, MAX_ROUND_S)
         if training.target_tokens:

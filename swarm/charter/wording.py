@@ -56,6 +56,7 @@ _QUANTITIES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "run.page": ("the address of the run's public page", _quoted),
     "training.round_seconds": ("the minimum time between rounds", _seconds),
     "training.min_round_tokens": ("the number of tokens for which slow peers extend a round", _unless_zero("none")),
+    "training.min_round_steps": ("the number of steps for which trainers extend a round", _unless_zero("none")),
     "training.inner_lr": ("the peak learning rate", _number),
     "lr_decay.from_round": ("the round in which the learning rate begins to fall", _unless_zero("none")),
     "lr_decay.rounds": ("the number of rounds over which the learning rate falls", _number),

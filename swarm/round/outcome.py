@@ -47,6 +47,8 @@ class Offer:
     """Whether the trainer asks for outer momentum."""
     first_batches: int = 0
     """The checksum of the trainer's first batches, or 0 if there is none."""
+    wanted_round_s: float = 0.0
+    """The length to which this peer asks to extend the rounds, or 0 if it does not."""
 
 
 @dataclass(frozen=True)

@@ -300,7 +300,9 @@ def _describe_round(charter: Charter) -> str:
     if training.due == "seconds":
         end = f"after {training.round_seconds:g} s or more"
         if training.longest_round_s > training.round_seconds:
-            end += f" (up to {training.longest_round_s:g} s, to reach {training.min_round_tokens:,} tokens)"
+            tokens = training.min_round_tokens
+            goal = f"{tokens:,} tokens" if tokens else f"{training.min_round_steps:,} steps"
+            end += f" (up to {training.longest_round_s:g} s, to reach {goal})"
     elif training.target_tokens:
         end = f"at {training.target_tokens:,} tokens of the swarm"
     else:

@@ -439,7 +439,8 @@ def _with_round_seconds(charter: Charter, seconds: float) -> Charter:
     """Return the charter with this length of a round, and with the round's planned tokens in proportion."""
     round_tokens = math.ceil(charter.weights.round_tokens * (seconds / charter.training.round_seconds))
     weights = replace(charter.weights, round_tokens=min(round_tokens, rules.MAX_RUN_TOKENS))
-    training = replace(charter.training, round_seconds=seconds, min_round_tokens=0)  # a typed length is never extended
+    # A typed length is never extended.
+    training = replace(charter.training, round_seconds=seconds, min_round_tokens=0, min_round_steps=0)
     return replace(charter, training=training, weights=weights)
 
 

@@ -45,11 +45,13 @@ class Pace:
     @property
     def round_s(self) -> float:
         """The usual length of a round, or 0 if it is unknown."""
+        usual_gap_s = median(self.gaps_s or (0.0,))
         if self.training.round_seconds:
-            return self.training.round_s_at(self.tokens_per_s)
+            wanted_s = usual_gap_s if self.training.min_round_steps else 0.0
+            return self.training.round_s_at(self.tokens_per_s, wanted_s)
         if not self._computing_s:
             return 0.0
-        return max(self._computing_s, median(self.gaps_s or (0.0,)))
+        return max(self._computing_s, usual_gap_s)
 
     @property
     def overdue_s(self) -> float:

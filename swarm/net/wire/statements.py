@@ -137,6 +137,8 @@ class Join(Frame, frozen=True):
     """Whether the trainer asks for outer momentum, if the run has it on request (`swarm.chain.schedule`)."""
     first_batches: int = 0
     """A checksum of the first batches of a user's own loop (`swarm.diloco.first_batches`), or 0 if there is none."""
+    wanted_round_s: float = 0.0
+    """The length to which this peer asks to extend the rounds (`training.min_round_steps`), or 0 if it does not."""
 
 
 class Name(Frame, frozen=True):

@@ -42,8 +42,28 @@ MAX_PROGRESS_AGE_S = 5.0
 """Announced progress is extrapolated by at most this long, whatever the clocks say."""
 OVERRUN = 0.01
 """A trainer may exceed its time by this share, so that it still makes a step that almost fits."""
+_ROUND_TRIPS_BETWEEN_SYNCS = 4
+"""A loop needs three to ask for outer momentum (`swarm.diloco.momentum_request`), and first ends its current step."""
 _ONE_STEP_S = 0.001
 """A time that asks for an update after exactly one step. With 0 seconds, a trainer would deliver without any step."""
+
+
+def wanted_round_s(training: Training, step_s: float, round_trip_s: float) -> float:
+    """Return the length to which a peer asks to extend timed rounds under `min_round_steps`, or 0 if it does not.
+
+    Frequent averaging gains most, so this is the shortest round that holds enough steps and keeps results fresh.
+
+    Args:
+        step_s: The duration of the trainer's steps.
+        round_trip_s: The time from the peer's last offer to that round's result.
+    """
+    if not training.min_round_steps:
+        return 0.0
+    for_steps_s = training.min_round_steps * step_s
+    for_results_s = _ROUND_TRIPS_BETWEEN_SYNCS * round_trip_s / training.fragments
+    round_s = training.round_s_at(0.0, max(for_steps_s, for_results_s))
+    # Tenths of a second are exact enough, and leave a trainer little room to hide data in this figure.
+    return round(round_s, 1) if round_s > training.round_seconds else 0.0
 
 
 def planned_s(target_tokens: int, paces: Sequence[float], *, bounds_claims: bool = False) -> float | None:

@@ -27,11 +27,12 @@ from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.roster import Roster, reference_tokens_of
 from swarm.chain.run import Run
+from swarm.clock import monotonic_s
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.node.training import update_states as states
 from swarm.node.training.interface import Trainer, Update
-from swarm.node.training.round_length import step_budget
+from swarm.node.training.round_length import step_budget, wanted_round_s
 from swarm.node.training.short_updates import min_update_steps
 from swarm.node.training.update_states import Activity, OfferSummary, RoundResult, StepsFate, max_missed_rounds
 from swarm.reduce.reduction import Reduction
@@ -86,6 +87,10 @@ class UpdateTracker:
         """The factor for this peer's updates, which is above 1 if it makes far fewer steps than the fastest peer."""
         self._offered_steps: dict[int, int] = {}
         """For each fragment, the steps in its latest offer or late update. A carried one keeps them."""
+        self._offered_s = 0.0
+        """When the trainer delivered the update in the latest offer."""
+        self._round_trip_s = 0.0
+        """How long the last round that listed an offer took from then on."""
         self._addition_lock = asyncio.Lock()
         """Held while vectors are being added, because cancelling a task in the middle would leave half a sum."""
 
@@ -162,6 +167,7 @@ class UpdateTracker:
         await self._store_late_update()
         round_number = head.round + 1
         update = await self._request_update(head)
+        self._offered_s = monotonic_s()
 
         tokens = await self._effective_tokens(update, round_number)
         tokens += self.carried_into(round_number)
@@ -184,6 +190,7 @@ class UpdateTracker:
             optimizer=update.optimizer,
             wants_momentum=update.wants_momentum,
             first_batches=update.first_batches,
+            wanted_round_s=wanted_round_s(self.run.charter.training, update.step_s, self._round_trip_s),
         )
 
     async def _request_update(self, head: Head) -> Update:
@@ -305,6 +312,8 @@ class UpdateTracker:
             step_tokens: The tokens of the trainer's steps since its last update.
         """
         result = self._classify(offer, decided)
+        if result is RoundResult.LISTED:
+            self._round_trip_s = monotonic_s() - self._offered_s
         summary = None if offer is None else _summarise(offer)
         is_counted = False
         if decided is not None and result in (RoundResult.LISTED, RoundResult.AVERAGED_ANOTHER):

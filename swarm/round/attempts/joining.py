@@ -73,6 +73,7 @@ def make_signed_join(
             optimizer=offer.optimizer if offer is not None and declares_optimizer else None,
             wants_momentum=offer is not None and may_ask_for_momentum and offer.wants_momentum,
             first_batches=_first_batches(ctx, offer) if contributes else 0,
+            wanted_round_s=0.0 if offer is None else offer.wanted_round_s,
         )
     )
 

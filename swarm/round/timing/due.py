@@ -5,7 +5,8 @@
 
 `AfterSeconds` and `AfterSteps` implement the two rules behind the interface `DueRule`. Rounds under the first are
 called *timed*, and the others *untimed*. With a token target, trainers plan their steps so that they finish together
-(`swarm.node.training.round_length`). A timed round is *extended* if the peers are too slow for `min_round_tokens`.
+(`swarm.node.training.round_length`). A timed round is *extended* if the peers are too slow for `min_round_tokens`, or
+ask for more time under `min_round_steps`.
 
 While it waits, a peer *polls* the leader for its status, which shows whether the round has begun or is over.
 """
@@ -13,7 +14,7 @@ While it waits, a peer *polls* the leader for its status, which shows whether th
 from collections import deque
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
-from statistics import median, median_low
+from statistics import median, median_high, median_low
 from typing import Protocol
 
 from swarm.chain.roster import Roster
@@ -130,7 +131,7 @@ class DueRule(Protocol):
         ...
 
     def cancel_extension(self) -> None:
-        """Let the open round be due without regard to `min_round_tokens`."""
+        """Let the open round be due without an extension."""
         ...
 
     def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> StepsWait | None:
@@ -220,17 +221,19 @@ class AfterSeconds:
 
 
 def _extended_round_s(run: Run, last_roster: Roster | None) -> float:
-    """Return the length of a timed round at the speeds in the last roster, which are the same for every peer.
+    """Return the length of a timed round according to the last roster, which is the same for every peer.
 
-    The speeds are mere claims, but no claim takes the length out of the charter's range.
+    Its speeds and requests are mere claims, but no claim takes the length out of the charter's range.
     """
     training = run.charter.training
     if last_roster is None:
         return training.round_seconds
     if not last_roster.has_updates:
         return training.longest_round_s  # the leader can correct this guess only towards an earlier time
-    speeds = (participant.tokens_per_s for participant in last_roster.participants if participant.contributes)
-    return training.round_s_at(sum(speeds))
+    contributors = [participant for participant in last_roster.participants if participant.contributes]
+    tokens_per_s = sum(participant.tokens_per_s for participant in contributors)
+    wanted_s = median_high(participant.wanted_round_s for participant in contributors)
+    return training.round_s_at(tokens_per_s, wanted_s)
 
 
 @dataclass

@@ -4,7 +4,7 @@
     python -m tests.lab.shakespeare FILE --arms own-loops ddp-nanogpt --seeds 1
 
 FILE is data/tinyshakespeare/input.txt of github.com/karpathy/char-rnn. Every arm trains on its first 90 %, and is
-scored on the whole rest. The rivals are tuned, and Tapestry gets only its defaults, except in the arm `short-rounds`.
+scored on the whole rest. The rivals are tuned, and Tapestry gets only its defaults.
 Peers share the cores, so the lab compares loss, bytes and CPU time, and not speed.
 
 A finished run is kept until its settings or the code that it depends on change. So an interrupted lab resumes, and most

@@ -31,8 +31,6 @@ from tests.lab.shakespeare.with_torchft import Torchft
 _SPACE_BY_ARM = {"alone-muon": "ddp", "ddp-muon": "ddp", "torchft": "torchft", "hivemind": "hivemind"}
 _AFTER_BUILT_IN = ("simulator", "bare-loop")
 """The arms that take their settings from the runs of `built-in`."""
-_SHORT_ROUND_S = 3
-"""What home links need for the lab's model. The default is longer, and so gives a fast machine few averagings."""
 
 
 @dataclass
@@ -75,8 +73,6 @@ class Lab:
                 return [Ddp(task, NanoGpt()) for task in tasks]
             case "own-loops":
                 return [OwnLoops(task) for task in tasks]
-            case "short-rounds":
-                return [OwnLoops(task, ("--round-seconds", str(_SHORT_ROUND_S))) for task in tasks]
             case "gradient":
                 return [OwnLoops(tasks[0], ("--mode", "gradient"))]
             case "ddp-muon":

@@ -35,7 +35,6 @@ ARMS = {
     "alone-nanogpt": Arm("one machine, nanoGPT's recipe", "alone-nanogpt"),
     "ddp-nanogpt": Arm("DDP, nanoGPT's recipe", "alone-nanogpt"),
     "own-loops": Arm("own loops", "alone-nanogpt", is_tapestry=True),
-    "short-rounds": Arm("own loops, shorter rounds", "alone-nanogpt", is_tapestry=True),
     "gradient": Arm("own loops, mode gradient", "alone-nanogpt", is_tapestry=True),
     "alone-muon": Arm("one machine, tuned", "alone-muon"),
     "ddp-muon": Arm("DDP, tuned", "alone-muon"),
@@ -62,7 +61,6 @@ class LossBar(NamedTuple):
 
 _LOSS_BARS = {
     "own loops are as good as DDP": LossBar("own-loops", "ddp-nanogpt", 0),
-    "own loops with shorter rounds are as good as DDP": LossBar("short-rounds", "ddp-nanogpt", 0),
     "mode gradient is within 1 % of DDP": LossBar("gradient", "ddp-nanogpt", 1, is_two_sided=True),
     "built-in trainers are within 3 % of tuned DDP": LossBar("built-in", "ddp-muon", 3),
     "built-in trainers are as good as torchft": LossBar("built-in", "torchft", 0),

@@ -265,6 +265,12 @@ def test_impossible_deadline_is_refused(reduce_s: float) -> None:
         participant_in(signed_join(1, reduce_s=reduce_s))
 
 
+@pytest.mark.parametrize("wanted_round_s", [-1.0, float("nan"), float("inf")])
+def test_impossible_length_of_a_round_is_refused(wanted_round_s: float) -> None:
+    with pytest.raises(ProtocolError, match="impossible length of a round"):
+        participant_in(signed_join(1, wanted_round_s=wanted_round_s))
+
+
 @given(
     peers=st.lists(st.tuples(st.sampled_from(("m0", "m1", "m2")), st.sampled_from(("eu", "asia"))), max_size=8),
     min_members=st.integers(1, 3),

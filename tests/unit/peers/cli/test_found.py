@@ -99,6 +99,27 @@ def test_the_overview_takes_about_a_dozen_rows_and_ends_with_the_next_step(
     assert lines[-1] == "tapestry bootstrap --stay --charter run/charter.toml"
 
 
+@pytest.mark.parametrize(
+    ("options", "shortest_s", "longest_s"),
+    [
+        ("--open", 2, 16),
+        ("--open --round-seconds 3", 3, 3),
+        (f"{CONSORTIUM} --rounds 20", 0, 0),
+        ("--open --mode gradient", 0, 0),
+        ("--member berlin=DE --member bonn=DE", 2, 16),
+    ],
+)
+def test_own_loops_may_extend_their_rounds_unless_these_need_one_length(
+    tmp_path: Path, options: str, shortest_s: float, longest_s: float
+) -> None:
+    save_file({"weight": np.ones(8, dtype=np.float32)}, tmp_path / "net.safetensors")
+
+    tapestry(*found_argv(tmp_path / "run"), "--adopt", tmp_path / "net.safetensors", *options.split())
+
+    training = files.read(tmp_path / "run" / "charter.toml").charter.training
+    assert (training.round_seconds, training.longest_round_s) == (shortest_s, longest_s)
+
+
 @pytest.mark.parametrize("verbosity", [(), ("--verbose",)], ids=["overview", "verbose"])
 def test_planned_rounds_are_said_not_to_stop_the_peers(
     tmp_path: Path, config: Path, verbosity: tuple[str, ...]
