@@ -8,7 +8,6 @@ import json
 import math
 import os
 import sys
-import time
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
@@ -39,7 +38,7 @@ from tests.lab.shakespeare.measuring import (
     wait_for_all_ranks,
     weights_of,
 )
-from tests.lab.shakespeare.recipes import LOOP_SOURCES, NanoGpt, make_step, train
+from tests.lab.shakespeare.recipes import LOOP_SOURCES, NanoGpt, train
 from tests.lab.shakespeare.task import LENGTH, PEERS, Task, new_model, write_config
 from tests.processes.commands import (
     Peer,
@@ -52,7 +51,6 @@ from tests.processes.commands import (
 
 _SOURCES = (*LOOP_SOURCES, "tests.lab.shakespeare.measuring", __name__, "bootstrap", "peers", "swarm")
 _NAMES = ("berlin", "bonn", "kiel", "ulm")
-_TIMED_STEPS = 20
 _POLL_S = 0.5
 _POLICY = """version = 2
 
@@ -108,9 +106,9 @@ class BuiltIn(msgspec.Struct, frozen=True):
             _pack(text)
             people = ["--corpus", "packed", "--public"]
 
-        model = ("--config", write_config(Path("config.json")))
-        plan = ("--tokens", self.task.tokens, "--peers", PEERS, "--tflops", _measure_tflops(self.task))
-        run_tapestry("found", "run", "--name", "Shakespeare", *model, *plan, *people, *self.options)
+        config = write_config(Path("config.json"))
+        plan = ("--tokens", self.task.tokens, "--peers", PEERS, "--tflops", _measure_tflops(config))
+        run_tapestry("found", "run", "--name", "Shakespeare", "--config", config, *plan, *people, *self.options)
 
     def _train(self) -> list[Peer]:
         """Return the peers once the run rests. The first has been there all the time."""
@@ -134,7 +132,10 @@ class BuiltIn(msgspec.Struct, frozen=True):
             arguments = (served["invitations"][name], "--data", f"{name}-text")
         else:
             arguments = (served["invite"],)
-        return Peer(Path(name), *arguments, "--seed", self.task.seed, "--yes", subcommand="join")
+        # The tests' environment declares every machine dedicated, whereas a volunteer's is shared by default.
+        environment = {"TAPESTRY_DEDICATED": ""}
+        options = ("--threads", 1, "--seed", self.task.seed, "--yes")
+        return Peer(Path(name), *arguments, *options, subcommand="join", environment=environment)
 
 
 class OwnLoops(msgspec.Struct, frozen=True):
@@ -173,24 +174,11 @@ class OwnLoops(msgspec.Struct, frozen=True):
         return optimizer.final_round, weights_of(model)
 
 
-def _measure_tflops(task: Task) -> float:
-    """Return a peer's speed as the manual defines it for `--tflops`, given that the peers share this machine's cores.
-
-    The length of a round follows from it, so a fixed figure would give a faster machine fewer averagings.
-    """
-    model = new_model()
-    recipe = NanoGpt()
-    optimizer = recipe.optimizer(model)
-    batches = task.batches(0, recipe.batch_size)
-    make_step(model, optimizer, next(batches), recipe.rate)  # the first step also allocates memory
-
-    began_s = time.perf_counter()
-    for _ in range(_TIMED_STEPS):
-        make_step(model, optimizer, next(batches), recipe.rate)
-    tokens_per_s = _TIMED_STEPS * recipe.batch_size * LENGTH / (time.perf_counter() - began_s)
-
+def _measure_tflops(config: Path) -> float:
+    """Return a peer's speed as `tapestry bench` measures it, given that the peers share this machine's cores."""
+    core_tflops = run_tapestry("bench", "--model", config, "--threads", 1)["tflops"]
     share_of_core = min(1.0, len(os.sched_getaffinity(0)) / PEERS)
-    return round_to_two_digits(6 * model.num_parameters() * tokens_per_s * share_of_core / 1e12)
+    return round_to_two_digits(core_tflops * share_of_core)
 
 
 def _write_text(folder: Path, text: bytes) -> Path:
