@@ -26,6 +26,7 @@ from peers.founding.throughput import (
     is_for_cpus,
     optimizer_tokens,
     peer_seconds,
+    peers_at_once,
     possible_tokens,
     tokens_per_s,
 )
@@ -46,7 +47,7 @@ MAX_EPOCHS = 4
 """Further repetition of a text teaches little."""
 _MAX_EPOCHS_PRETRAINED = 2
 _MIN_STEPS = 500
-"""A run with few tokens gets smaller batches, so that it has at least this many steps."""
+"""A run with few tokens gets smaller batches, so that each peer makes at least this many steps."""
 
 # Steps and rounds.
 MIN_ROUND_S = 1.0
@@ -229,7 +230,7 @@ def _affordable_batch_size(charter: Charter, options: RunOptions, run_tokens: in
     """Return the model's usual batch size, reduced for CPUs to what fits into a step."""
     model = charter.model
     if _is_tiny(model):
-        batch_size = _tiny_batch_size(charter, run_tokens, sequence_length)
+        batch_size = _tiny_batch_size(charter, options, run_tokens, sequence_length)
     else:
         batch_size = _batch_size_for(model, options, run_tokens, sequence_length)
     if not is_for_cpus(options):
@@ -239,10 +240,11 @@ def _affordable_batch_size(charter: Charter, options: RunOptions, run_tokens: in
     return min(batch_size, _floor_power_of_two(max_step_tokens / sequence_length))
 
 
-def _tiny_batch_size(charter: Charter, run_tokens: int, sequence_length: int) -> int:
+def _tiny_batch_size(charter: Charter, options: RunOptions, run_tokens: int, sequence_length: int) -> int:
     """Return the default batch size, doubled while the optimizer would take much of a step and enough steps remain."""
     wanted_tokens = optimizer_tokens(charter) * (1 - _MAX_OPTIMIZER_SHARE) / _MAX_OPTIMIZER_SHARE
-    max_batch_size = min(MAX_BATCH_SEQUENCES, run_tokens / (_MIN_STEPS * sequence_length))
+    peer_tokens = run_tokens / peers_at_once(options)
+    max_batch_size = min(MAX_BATCH_SEQUENCES, peer_tokens / (_MIN_STEPS * sequence_length))
     batch_size = Training().batch_size
     while batch_size * sequence_length < wanted_tokens and 2 * batch_size <= max_batch_size:
         batch_size *= 2
