@@ -8,6 +8,7 @@ import os
 import platform
 import struct
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from swarm.platform.libc import LIBC, check_result, prctl
 MACHINE = platform.machine()
 _COLUMN = {"x86_64": 0, "aarch64": 1}.get(MACHINE)
 """The position of this processor's numbers in `_NUMBERS`, or None if they are not known."""
+_AUTOGROUP_ATTEMPTS = 40
+_AUTOGROUP_PAUSE_S = 0.05
 
 _NUMBERS: dict[str, tuple[int, int]] = {
     "accept": (43, 202),
@@ -131,8 +134,19 @@ def nice_session(nice: int) -> None:
     """
     prctl(_PR_SET_DUMPABLE, 1)  # While a process is hidden, its files in /proc belong to root.
     with suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(nice), encoding="utf-8")
+        _write_autogroup(nice)
     hide_memory()
+
+
+def _write_autogroup(nice: int) -> None:
+    """Set the session's priority. Linux allows that once in 0.1 s on the whole host, and trainers start together."""
+    for _ in range(_AUTOGROUP_ATTEMPTS):
+        try:
+            Path("/proc/self/autogroup").write_text(str(nice), encoding="utf-8")
+        except BlockingIOError:
+            time.sleep(_AUTOGROUP_PAUSE_S)
+        else:
+            return
 
 
 def drop_capabilities() -> None:

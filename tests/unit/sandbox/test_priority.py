@@ -2,6 +2,7 @@
 
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -28,3 +29,15 @@ def test_a_program_and_its_session_get_the_priority(nice: int, monkeypatch: pyte
     assert process_niceness == min(MAX_NICENESS, os.nice(0) + nice)
     assert is_jit_disabled
     assert group_niceness in ([], [nice]), "a kernel without autogroups prints nothing"
+
+
+def test_programs_that_start_together_all_get_the_priority(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sandboxed, "start_sandboxed", partial(sandboxed.start_sandboxed, nice=3))
+    run = partial(sandboxed.run_inside, limit_s=60, has_driver=True)
+
+    with ThreadPoolExecutor() as pool:
+        results = list(pool.map(run, [[sys.executable, "-c", PRINT_SETTINGS]] * 4))
+
+    for result in results:
+        assert result.code == 0, result.errors
+        assert result.output.split()[2:] in ([], ["3"]), "a kernel without autogroups prints nothing"
