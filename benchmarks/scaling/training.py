@@ -31,7 +31,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, RateDecay, Training
 from swarm.clock import process_s
 from swarm.diloco.algorithm import DiLoCo, Replica
-from swarm.diloco.hyperparameters import apply_outer_step_limits
+from swarm.diloco.hyperparameters import apply_outer_step_limits, for_real_delay
 from swarm.vector.outer import OuterStep
 
 Batch = NDArray[np.int64]
@@ -211,7 +211,8 @@ def train_swarm(
     def inner_step(_round: int, stepping: Sequence[Replica]) -> None:
         peers = [replicas.index(replica) for replica in stepping]
         peer_batches = [next(streams[peer]) for peer in peers]
-        trainers.step(peers, peer_batches, schedule.next_rate(len(peers)), outer=diloco.step)
+        outer = diloco.step and for_real_delay(diloco.step, training, swarm.delay_steps / training.round_steps)
+        trainers.step(peers, peer_batches, schedule.next_rate(len(peers)), outer)
 
     base_N = replicas[0].weights()
     diloco = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step)

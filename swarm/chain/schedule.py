@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from swarm.chain.run import Run
 from swarm.chain.token_limit import limit_round_tokens
 from swarm.chain.token_weights import claims_of_parties
-from swarm.charter.manifest import Nesterov
+from swarm.charter.manifest import Nesterov, Training
 from swarm.vector.outer import NesterovRule, OuterStep
 
 _GAIN_BY_PEERS = 2.0
@@ -50,6 +50,8 @@ MAX_INNER_FACTOR = 1.8
 _LAG_SHARE = 1 / 3
 """The most that the inner momentum may lag, as a share of the steps between two syncs. With more, it oscillates against
 the outer momentum and diverges."""
+LATE_RESULTS_FACTOR = 0.25
+"""Results that are a whole round late are as unstable as having only this share of the steps between two syncs."""
 _MAX_TOKENS = 2**62
 _MIN_ASKING_SHARE = 0.7
 """The share of a round's weight that must ask for momentum. The rest may keep their high inner momentum.
@@ -163,11 +165,14 @@ def _steps_between_syncs(run: Run, tokens: Sequence[int]) -> float:
     if median_tokens < training.sequence_length:  # a loop that reports no tokens counts one for each step
         steps = min(median_tokens, training.round_steps)
 
-    if training.waits or training.fragments > 1:
-        return max(1, steps) * training.fragments
-    # With one fragment and a trainer that does not wait, a result arrives only shortly before the next averaging. That
-    # is as unstable as having far fewer steps.
-    return max(1, steps) * 0.25
+    if may_have_late_results(training):
+        return max(1, steps) * LATE_RESULTS_FACTOR
+    return max(1, steps) * training.fragments
+
+
+def may_have_late_results(training: Training) -> bool:
+    """Return whether a result can arrive only shortly before the same weights are averaged again."""
+    return not training.waits and training.fragments == 1
 
 
 def step_without_tokens(before: OuterStep | None) -> OuterStep:

@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from swarm.chain.schedule import LATE_RESULTS_FACTOR, may_have_late_results
 from swarm.charter.manifest import Training
 from swarm.vector.outer import OuterStep
 
@@ -38,6 +39,18 @@ def for_real_batch(step: OuterStep, training: Training, step_tokens: int) -> Out
     if step.max_inner_lag is None or step_tokens <= planned_tokens:
         return step
     return replace(step, max_inner_lag=step.max_inner_lag * planned_tokens / step_tokens)
+
+
+def for_real_delay(step: OuterStep, training: Training, delay_share: float) -> OuterStep:
+    """Return an adaptive step's limits for a trainer that gets its results after this share of the next round.
+
+    The schedule cannot know that delay, and assumes a whole round. With a single fragment, that leaves a trainer
+    little momentum. Results that come earlier allow more, up to the limit of a trainer that waits for them.
+    """
+    if step.max_inner_lag is None or not may_have_late_results(training):
+        return step
+    share = min(1.0, max(LATE_RESULTS_FACTOR, delay_share))
+    return replace(step, max_inner_lag=step.max_inner_lag / share)
 
 
 def _limited_settings(group: dict[str, Any], step: OuterStep) -> dict[str, Any]:

@@ -36,7 +36,7 @@ from swarm.diloco.buffers import Buffers
 from swarm.diloco.evaluation import Evaluation, Evaluations, Measurement, read_metrics
 from swarm.diloco.first_batches import FirstBatches
 from swarm.diloco.gradients import GradientSum
-from swarm.diloco.hyperparameters import apply_outer_step_limits, for_real_batch
+from swarm.diloco.hyperparameters import apply_outer_step_limits, for_real_batch, for_real_delay
 from swarm.diloco.last_steps import TOO_SHORT, LastSteps, RoundWait
 from swarm.diloco.local_keeper import LocalKeeper
 from swarm.diloco.local_model import LocalModel
@@ -214,6 +214,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """When the last update was sent, until the next base arrives."""
         self._last_round_trip_s = 0.0
         """The time from the last update to the base that followed it."""
+        self._delay_share = 1.0
+        """The steps during that time, as a share of the steps in that update."""
         self._last_steps: LastSteps | None = None
         """Set once the loop has ended by itself."""
 
@@ -646,6 +648,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self._sent_s is not None:
             self._last_round_trip_s = process_s() - self._sent_s
             self._sent_s = None
+            if self._last_update is not None:
+                self._delay_share = self.steps / self._last_update.steps
             if self._momentum_request is not None:
                 self._momentum_request.delay_steps = self.steps
 
@@ -858,6 +862,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             return
         if step is not None:
             step = for_real_batch(step, self._training, self._pace.largest_step_tokens)
+            step = for_real_delay(step, self._training, self._delay_share)
         apply_outer_step_limits(self.param_groups, step)
 
     def _lift_limits_between_steps(self) -> None:

@@ -38,6 +38,7 @@ from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.flatten import named_parameters, scatter, schema, schema_digest
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.outer import AdamWRule
+from swarm.vector.outer import OuterStep
 from tests.unit.diloco.fake_node import (
     BackgroundScript,
     FakeNode,
@@ -624,6 +625,23 @@ def test_timed_round_has_less_time_left_if_its_base_arrived_mid_step(
     assert optimizer.steps == 0, "no step is left over"
     # The run made 120 tokens while this peer made 40, so its 80 further tokens are estimated to count threefold.
     assert optimizer.tokens_of_run == 120 + 3 * 80
+
+
+@pytest.mark.parametrize(("delay_steps", "lag"), [(1, 4.0), (2, 4.0), (4, 2.0), (8, 1.0)])
+def test_earlier_results_leave_more_inner_momentum(
+    model: nn.Module, node: FakeNode, delay_steps: int, lag: float
+) -> None:
+    outer_step = OuterStep(max_inner_lag=1.0)
+    node.send(Base(1, outer_step=outer_step))
+    optimizer = node.wrap(model, make_adamw(model), Training(inner_steps=8, waits=False))
+    (group,) = optimizer.param_groups
+    train(model, optimizer, steps=8 + delay_steps - 1)
+    assert group["betas"][0] == 0.5, "no delay is known yet"
+
+    node.send(Base(2, keeps_steps=True, outer_step=outer_step))
+    train(model, optimizer, steps=2)
+
+    assert group["betas"][0] == pytest.approx(lag / (1 + lag))
 
 
 def test_trainer_sends_its_steps_so_far_when_the_node_asks(model: nn.Module, node: FakeNode) -> None:

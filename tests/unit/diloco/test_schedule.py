@@ -19,7 +19,7 @@ from swarm.chain.run import Run
 from swarm.chain.schedule import next_step, step_without_results
 from swarm.charter.manifest import Nesterov, RateDecay, Recipe, Training
 from swarm.diloco.algorithm import DiLoCo, Replica
-from swarm.diloco.hyperparameters import apply_outer_step_limits
+from swarm.diloco.hyperparameters import apply_outer_step_limits, for_real_delay
 from swarm.vector.outer import OuterStep
 from swarm.vector.weights import effective_peers
 from tests.legacy_charters import legacy_charter, with_adaptive_outer_step, with_timed_rounds
@@ -295,6 +295,23 @@ def test_inner_and_outer_momentum_are_stable_together(peers: int, fragments: int
 
     assert adamw["betas"] == (0.9, 0.95)
     assert muon["momentum"] == 0.8
+
+
+@pytest.mark.parametrize("round_steps", [2, 3, 5, 8, 16, 30])
+@pytest.mark.parametrize("peers", [2, 4, 8, 50])
+def test_the_higher_momentum_for_early_results_is_stable(peers: int, round_steps: int) -> None:
+    training = Training(waits=False, batch_size=1, sequence_length=1)
+    step = next_step(make_run(training=training), None, number=1, peers=peers, tokens=[round_steps] * peers)
+
+    for delay_steps in range(1, round_steps + 1):
+        timing = {"sync_steps": round_steps, "delay_steps": delay_steps}
+        adamw = {"betas": (0.9, 0.95)}
+        muon = {"momentum": 0.8}
+
+        apply_outer_step_limits([adamw, muon], for_real_delay(step, training, delay_steps / round_steps))
+
+        assert error_growth(step, adamw["betas"][0], **timing, is_nesterov=False) < 1
+        assert error_growth(step, muon["momentum"], **timing, is_nesterov=True) < 1
 
 
 def test_neither_a_huge_claim_nor_unreported_tokens_move_the_limit_on_inner_momentum() -> None:
