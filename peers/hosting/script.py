@@ -76,7 +76,7 @@ def start(
         announce: the `HOST[:PORT]` at which others reach the server, if that is not one of this machine's addresses.
         policy: policy file that labels the data this loop trains on.
         jurisdiction: the country of this machine, if the policy keeps its data there.
-        round_seconds: the time between rounds, which by default suits the loops and home links. Only the first call sets it.
+        round_seconds: the time between rounds, by default what the loops and links need. Only the first call sets it.
         max_rounds: stop when the Shared Base has reached this round.
 
     Raises:

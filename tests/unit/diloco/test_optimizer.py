@@ -37,8 +37,7 @@ from swarm.node.training.messages import (
 from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.flatten import named_parameters, scatter, schema, schema_digest
 from swarm.vector.grid import Fragments, Grid
-from swarm.vector.outer import AdamWRule
-from swarm.vector.outer import OuterStep
+from swarm.vector.outer import AdamWRule, OuterStep
 from tests.unit.diloco.fake_node import (
     BackgroundScript,
     FakeNode,
