@@ -58,7 +58,7 @@ def speed(
 
     Without a subcommand, this prints the tokens per second of real training steps, and their share of a typical GPU's.
 
-    With the default model, it takes under a minute and downloads nothing.
+    With the default model, it takes under a minute and downloads nothing. On Linux, it then also times the averaging.
     """
     if context.invoked_subcommand in ("allreduce", "wan", "overlap"):  # They need the daemon or network namespaces.
         refuse_on_windows(f"`tapestry bench {shell_word(context.invoked_subcommand)}`")
@@ -67,16 +67,18 @@ def speed(
             raise UsageError(f"write the options of `{context.invoked_subcommand}` after its name")
         return
     print_progress("loading PyTorch")
-    from benchmarks.device.speed import lines, run
+    from benchmarks.device.speed import lines, run, with_averaging
 
     document = run(model, device_choice, threads, print_progress)
+    if model is None:
+        document = with_averaging(document, print_progress)
     show(document, lines(document), as_json=json)
 
 
 @app.command()
 def allreduce(
     peers: Annotated[int, typer.Option(min=2, max=64, help="Peers, each a process of its own.")] = 4,
-    mb: Annotated[int, typer.Option(min=1, help="Float32 vector per peer, in 10^6 bytes.")] = 128,
+    mb: Annotated[int, typer.Option(min=1, help="Float32 vector per peer, in 10^6 bytes.")] = 32,
     codec: Annotated[
         Literal["int8", "int4", "int2", "bfloat16", "float32", "secagg16", "secagg8"],
         typer.Option(
@@ -96,8 +98,8 @@ def allreduce(
     variant: Annotated[
         list[Variant] | None,
         typer.Option(
-            help="Measure ours also as a whole node with a disk, with its state in files too, or with verified means "
-            "and one tolerated fault too; repeatable."
+            help="Also measure a node with a disk but no verification, or one with its state in files too. `verified` "
+            "is the whole node, which is always measured; repeatable."
         ),
     ] = None,
     chunk_elements: Annotated[
@@ -108,9 +110,11 @@ def allreduce(
 ) -> None:
     """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory.
 
+    The whole node, as `found` sets it up, comes first. The bare round has no disk, ledger, guards or verification.
+
     The engines take turns round by round, and each speed-up is given as the median and range of the repetitions.
     """
-    from benchmarks.allreduce.run import OURS, run, table
+    from benchmarks.allreduce.run import OURS, lines, run
 
     other_engines = [str(name) for name in baseline or []]
     other_engines += [f"{OURS}-{name}" for name in variant or []]
@@ -118,7 +122,7 @@ def allreduce(
         repetitions = 3 if baseline else 1
     document = run(peers, mb, codec, rounds, other_engines, print_progress, fragments, chunk_elements, repetitions)
     print_progress(str(document.machine))
-    show(document, [table(document.results), *map(str, document.speedups)], as_json=json)
+    show(document, lines(document), as_json=json)
 
 
 @app.command()

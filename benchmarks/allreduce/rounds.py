@@ -19,7 +19,7 @@ An *engine* is a system that averages vectors, such as Tapestry or hivemind. All
 Two warm-up rounds are discarded. A round is incomplete, and does not count, if some peer averaged with fewer than all
 peers, or if the result is not the mean.
 
-Two further figures come from separate runs. Each subtracts an idle peer, whose vector has only 1,000 elements:
+Two further figures subtract those of an idle peer, which runs separately with a vector of only 1,000 elements:
 
     memory per parameter   = (peak with the full vector - peak of an idle peer) / parameters
     CPU time per parameter = (CPU time of a round with the full vector - that of an idle peer) / parameters
@@ -28,9 +28,8 @@ A peak is the largest sum of anonymous and shared memory in any peer's process g
 the kernel records no peak of that sum. The input vector counts, and so does a base that the node and the trainer share.
 The model and its inner optimizer do not, since they belong to the trainer.
 
-The CPU time is that of a whole node with guards, a ledger and a disk, using the chunk size of a 70 B model. It is the
-median over rounds of the mean over peers. The idle peer's time is the protocol's fixed cost, which is negligible beside
-the two billion parameters in one round of a large model.
+The CPU time is that of the whole node's process, as the median over rounds of the mean over peers. The idle peer's time
+is the protocol's fixed cost, which is negligible beside the two billion parameters in one round of a large model.
 
 This works only on Linux, because it reads /proc and netlink.
 """
@@ -41,14 +40,14 @@ from dataclasses import replace
 from functools import partial
 from statistics import mean
 
-from benchmarks.harness import ProgressLog, Rounds, RunRound, Sample, median_of, take_turns
+from benchmarks.harness import ProgressLog, Rounds, RunRound, Sample, take_turns
 from benchmarks.workers import process_group
 from benchmarks.workers.control import PROGRESS, Workers, start_workers
 from benchmarks.workers.interface import Plan, RoundFigures
-from peers.founding.clusters import MAX_CHUNK_ELEMENTS
 
 WARM_UP_ROUNDS = 2
 _IDLE_ELEMENTS = 1_000
+_IDLE_ROUNDS = 3
 _MEMORY_ROUNDS = 8
 """The rounds over which memory is measured, for each fragment. In one of them the state is written to the disk."""
 
@@ -107,33 +106,20 @@ def measure_round(workers: Workers, resting_bytes: Sequence[int], index: int) ->
         "node_cpu_s": mean(peer.node_cpu_s for peer in figures),
         "loop_cpu_s": mean(peer.loop_cpu_s for peer in figures),
         "wire_bytes_per_peer": (open_socket_bytes + closed_socket_bytes) / len(figures),
+        "peak_bytes": max(peak_bytes),
         "rss_extra_bytes": extra_bytes,
         "rss_beyond_bytes": extra_bytes - max(peer.algorithm_bytes for peer in figures),
     }
 
 
-def ns_per_parameter(plan: Plan, rounds: int, notify: ProgressLog) -> tuple[float, float]:
-    """Return a node's CPU nanoseconds per parameter, first for all its threads and then for its event loop alone."""
-    idle_samples, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, notify)
-    full_samples, _ = measure(replace(plan, chunk_elements=MAX_CHUNK_ELEMENTS), rounds, notify)
-
-    def extra_ns_per_parameter(figure: str) -> float:
-        extra_s = median_of(full_samples, figure) - median_of(idle_samples, figure)
-        return 1e9 * max(0.0, extra_s) / plan.elements
-
-    return extra_ns_per_parameter("node_cpu_s"), extra_ns_per_parameter("loop_cpu_s")
+def measure_idle(plan: Plan) -> list[Sample]:
+    """Return a few rounds of the plan's engine with a tiny vector, which show its fixed costs. Raises BenchError."""
+    idle_plan = replace(plan, elements=_IDLE_ELEMENTS, fragments=1)
+    return measure_in_turns({"idle": idle_plan}, _IDLE_ROUNDS, lambda _: None)["idle"].samples
 
 
-def bytes_per_parameter(plan: Plan, notify: ProgressLog) -> float:
-    """Return an engine's peak memory per parameter, beyond that of an idle peer. Raises BenchError."""
-    notify(f"{plan.worker}: memory of {len(plan.sites)} idle peers")
-    idle_bytes = _peak_bytes(replace(plan, elements=_IDLE_ELEMENTS, fragments=1))
-    notify(f"{plan.worker}: memory with {plan.elements:,} parameters")
-    return (_peak_bytes(plan) - idle_bytes) / plan.elements
-
-
-def _peak_bytes(plan: Plan) -> int:
-    """Run a few rounds, and return the most memory that any peer used."""
+def measure_peak_bytes(plan: Plan) -> int:
+    """Return the most memory that any peer uses in a few rounds, which are not timed and may have fragments."""
     peak_bytes = [0] * len(plan.sites)
     with start_workers(plan) as workers:
         for index in range(1, _MEMORY_ROUNDS * plan.fragments + 1):

@@ -1,5 +1,8 @@
 """`tapestry bench allreduce`: times our *engine* for averaging vectors and its competitors, on the same vectors.
 
+Ours runs twice. The *whole node* has all that `tapestry found` switches on for a consortium, and a disk. The *bare
+round* only averages, votes and subtracts the mean, which shows what the rest costs.
+
 A repetition starts new processes for all engines, which then play their rounds in turn while the others are idle. Each
 repetition gives one ratio between the engines, and the result has the median and range of these ratios.
 
@@ -10,12 +13,13 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import median
+from typing import NamedTuple
 
 import msgspec
 from rich.table import Table
 
 from benchmarks import report
-from benchmarks.allreduce.rounds import bytes_per_parameter, measure_in_turns, ns_per_parameter
+from benchmarks.allreduce.rounds import measure_idle, measure_in_turns, measure_peak_bytes
 from benchmarks.harness import (
     ELEMENTS_PER_MB,
     Machine,
@@ -35,6 +39,8 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import UsageError
 
 OURS = "tapestry"
+"""The bare round."""
+WHOLE_NODE = "tapestry-verified"
 SECURE = "secagg16"
 """Secure aggregation, which is chosen like a codec. Masked updates have 16 bits, and results are int8."""
 SECURE_IN_GROUPS = "secagg8"
@@ -50,8 +56,6 @@ class Engine:
     worker: str
     codecs: dict[str, str]
     """The codec that the engine runs, by the codec that the user asks for."""
-    memory_worker: str = ""
-    """The worker whose memory is measured, if it is another one."""
     fixed_bytes: int = 600_000_000
     """A peer's memory without vectors. The default suffices for hivemind's three processes and its libp2p daemon."""
     vectors: int = 4
@@ -59,12 +63,13 @@ class Engine:
 
 
 _OUR_WORKERS = "benchmarks.engines.tapestry_worker"
+_TITLES = {WHOLE_NODE: "whole node", OURS: "bare round"}
 _OUR_CODECS = {codec: codec for codec in CODECS}
 ENGINES = {
-    OURS: Engine(f"{_OUR_WORKERS}:TapestryWorker", _OUR_CODECS, memory_worker=f"{_OUR_WORKERS}:StoredWorker"),
+    OURS: Engine(f"{_OUR_WORKERS}:TapestryWorker", _OUR_CODECS),
     "tapestry-disk": Engine(f"{_OUR_WORKERS}:StoredWorker", _OUR_CODECS),
     "tapestry-files": Engine(f"{_OUR_WORKERS}:FilesWorker", _OUR_CODECS),
-    "tapestry-verified": Engine(f"{_OUR_WORKERS}:VerifiedWorker", _OUR_CODECS),
+    WHOLE_NODE: Engine(f"{_OUR_WORKERS}:VerifiedWorker", _OUR_CODECS),
     "hivemind": Engine(
         "benchmarks.engines.hivemind_baseline:HivemindWorker", dict.fromkeys(CODECS, "int8") | {"float32": "float32"}
     ),
@@ -75,6 +80,14 @@ ENGINES = {
         vectors=1,
     ),
 }
+
+
+class Costs(NamedTuple):
+    """What an engine takes for each parameter, beyond what an idle peer does. `rounds.py` defines the figures."""
+
+    peak_bytes: float
+    node_ns: float = 0.0
+    loop_ns: float = 0.0
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,10 +116,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     rss_beyond_bytes: float
     """`rss_extra_bytes` without the vectors that the algorithm needs: residual, result, base and outer state."""
     peak_bytes_per_parameter: float
-    """Memory of one peer above that of an idle one; `rounds.py` defines it."""
+    """Memory of one peer above that of an idle one; `rounds.py` defines it. The bare round states the whole node's."""
     node_ns_per_parameter: float = 0.0
     loop_ns_per_parameter: float = 0.0
-    """CPU time of a node with guards and ledger, and of its event loop's thread; only in the row of `tapestry`."""
+    """CPU time of a node, and of its event loop's thread. The bare round states the whole node's."""
     rms_error: float
     """Relative error of the result, on a sample of its elements; largest of the peers."""
     wire_bps_per_peer: float
@@ -115,6 +128,14 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     incomplete_rounds: int
     """Further rounds that were not counted, because some peer averaged with fewer than all."""
     spread: Spread
+
+    @property
+    def is_ours(self) -> bool:
+        return self.engine.startswith(OURS)
+
+    @property
+    def costs(self) -> Costs:
+        return Costs(self.peak_bytes_per_parameter, self.node_ns_per_parameter, self.loop_ns_per_parameter)
 
     @property
     def whole_s(self) -> float:
@@ -136,19 +157,24 @@ class Speedup(msgspec.Struct, frozen=True, kw_only=True):
     ratios: tuple[float, ...]
     """One for each repetition."""
 
-    def __str__(self) -> str:
+    def describe(self, subject: str) -> str:
         if len(self.ratios) == 1:
             basis = "one repetition"
         else:
             basis = f"median of {len(self.ratios)} repetitions, from {self.min:.2f} to {self.max:.2f}"
-        return f"A whole round is {self.median:.2f} times as fast as {self.engine}'s ({basis})."
+        return f"{subject} is {self.median:.2f} times as fast as {self.engine}'s ({basis})."
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The output of `tapestry bench allreduce`."""
 
     machine: Machine
+    whole_node: Result | None = None
+    """None in results of releases up to 0.11."""
+    whole_node_speedups: tuple[Speedup, ...] = ()
+    """Its speed-up over each baseline."""
     results: tuple[Result, ...]
+    """The bare round, followed by the baselines and variants that were asked for."""
     speedups: tuple[Speedup, ...] = ()
     """The speed-up of the first result over each of the others."""
 
@@ -164,10 +190,11 @@ def run(
     chunk_size: int | None = None,
     repetitions: int = 1,
 ) -> Document:
-    """Time all engines, and then measure their memory.
+    """Time all engines, and then measure what they cost when they are idle.
 
     Args:
-        fragments: The number of fragments in the run that measures our memory.
+        baselines: The engines beside the whole node and the bare round.
+        fragments: With more than one, our memory is measured in a further run that has this many.
         chunk_size: The elements in each of our chunks in the timed rounds. By default, as `found` plans for clusters.
 
     Raises:
@@ -178,47 +205,94 @@ def run(
         raise UsageError(
             f"secure aggregation takes {SECURE_MEMBERS} peers: of two, each can compute the other's update"
         )
-    engines = {name: ENGINES[name] for name in (OURS, *baselines)}
-    check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes(), engines=tuple(engines))
+    names = tuple(dict.fromkeys((WHOLE_NODE, OURS, *baselines)))
+    check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes(), engines=names)
     machine = fingerprint()
 
-    sites = (Site(),) * peers
-    elements = mb * ELEMENTS_PER_MB
-    threads = max(1, (os.cpu_count() or 1) // peers)  # the cores are shared out evenly, the same for every engine
-    plans = {
-        name: Plan(worker=engine.worker, sites=sites, codec=engine.codecs[codec], elements=elements, threads=threads)
-        for name, engine in engines.items()
-    }
-    if chunk_size is None:
-        chunk_size = chunk_elements(elements, peers)
-    timed_plans = {name: replace(plan, chunk_elements=chunk_size) for name, plan in plans.items()}
+    plans = {name: _plan(name, peers, mb, codec, chunk_size) for name in names}
     timings: list[dict[str, Rounds]] = []
     for number in range(1, repetitions + 1):
         notify(f"repetition {number} of {repetitions}")
-        timings.append(measure_in_turns(timed_plans, rounds, notify))
+        timings.append(measure_in_turns(plans, rounds, notify))
 
-    results: list[Result] = []
+    by_name: dict[str, Result] = {}
     for name, plan in plans.items():
-        stored_plan = replace(plan, worker=engines[name].memory_worker or plan.worker)
-        # Only memory is measured with fragments. Seconds and bytes are always those of whole vectors.
-        peak = bytes_per_parameter(replace(stored_plan, fragments=fragments), notify)
-        measured = result(name, timed_plans[name], [timing[name] for timing in timings], peak)
+        engine_rounds = [timing[name] for timing in timings]
         if name == OURS:
-            node_ns, loop_ns = ns_per_parameter(stored_plan, rounds, notify)
-            measured = msgspec.structs.replace(measured, node_ns_per_parameter=node_ns, loop_ns_per_parameter=loop_ns)
-        results.append(measured)
-    ours, *others = results
-    return Document(machine=machine, results=tuple(results), speedups=tuple(speedup(ours, other) for other in others))
+            by_name[name] = result(name, plan, engine_rounds, by_name[WHOLE_NODE].costs)
+        else:
+            notify(f"{name}: measuring {peers} idle peers")
+            by_name[name] = result(name, plan, engine_rounds, _measure_costs(name, plan, engine_rounds, fragments))
+
+    whole_node = by_name[WHOLE_NODE]
+    others = [by_name[name] for name in dict.fromkeys(baselines)]
+    return Document(
+        machine=machine,
+        whole_node=whole_node,
+        whole_node_speedups=tuple(speedup(whole_node, other) for other in others if not other.is_ours),
+        results=(by_name[OURS], *others),
+        speedups=tuple(speedup(by_name[OURS], other) for other in others),
+    )
 
 
-def result(engine: str, plan: Plan, repetitions: Sequence[Rounds], peak_bytes_per_parameter: float) -> Result:
+def time_whole_node(peers: int, mb: int, rounds: int) -> float:
+    """Return the seconds of the whole node's round in int8, without any other figure.
+
+    Raises:
+        UsageError: The machine has too little memory.
+        BenchError: The engine failed.
+    """
+    check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes(), engines=(WHOLE_NODE,))
+    plan = _plan(WHOLE_NODE, peers, mb, "int8", chunk_size=None)
+    return _whole_s(measure_in_turns({WHOLE_NODE: plan}, rounds, lambda _: None)[WHOLE_NODE])
+
+
+def _plan(name: str, peers: int, mb: int, codec: str, chunk_size: int | None) -> Plan:
+    engine = ENGINES[name]
+    elements = mb * ELEMENTS_PER_MB
+    return Plan(
+        worker=engine.worker,
+        sites=(Site(),) * peers,
+        codec=engine.codecs[codec],
+        elements=elements,
+        chunk_elements=chunk_size or chunk_elements(elements, peers),
+        threads=max(1, (os.cpu_count() or 1) // peers),  # the cores are shared out evenly, the same for every engine
+    )
+
+
+def _measure_costs(name: str, plan: Plan, repetitions: Sequence[Rounds], fragments: int) -> Costs:
+    """Return the costs of an engine's timed rounds beyond those of idle peers, which are started for that."""
+    samples = [sample for rounds in repetitions for sample in rounds.samples]
+    idle_samples = measure_idle(plan)
+
+    # Only memory is measured with fragments. Seconds and bytes are always those of whole vectors.
+    if fragments > 1 and name.startswith(OURS):
+        peak_bytes = measure_peak_bytes(replace(plan, fragments=fragments))
+    else:
+        peak_bytes = max(sample["peak_bytes"] for sample in samples)
+    extra_bytes = peak_bytes - max(sample["peak_bytes"] for sample in idle_samples)
+
+    def extra_ns(figure: str) -> float:
+        return 1e9 * max(0.0, median_of(samples, figure) - median_of(idle_samples, figure))
+
+    return Costs(
+        peak_bytes=extra_bytes / plan.elements,
+        node_ns=extra_ns("node_cpu_s") / plan.elements,
+        loop_ns=extra_ns("loop_cpu_s") / plan.elements,
+    )
+
+
+def _whole_s(rounds: Rounds) -> float:
+    return median_of(rounds.samples, "round_s") + median_of(rounds.samples, "commit_s")
+
+
+def result(engine: str, plan: Plan, repetitions: Sequence[Rounds], costs: Costs) -> Result:
     """Reduce the rounds of one engine to medians and spread."""
     samples: list[Sample] = [
         {**sample, "wire_bps_per_peer": sample["wire_bytes_per_peer"] * 8 / sample["data_s"]}
         for repetition in repetitions
         for sample in repetition.samples
     ]
-    whole_s = [median_of(rounds.samples, "round_s") + median_of(rounds.samples, "commit_s") for rounds in repetitions]
     return summarise(
         Result,
         samples,
@@ -228,8 +302,10 @@ def result(engine: str, plan: Plan, repetitions: Sequence[Rounds], peak_bytes_pe
         mb=plan.elements // ELEMENTS_PER_MB,
         chunk_elements=plan.chunk_elements if engine.startswith(OURS) else 0,
         rounds=len(repetitions[0].samples),
-        repetitions_whole_s=tuple(whole_s),
-        peak_bytes_per_parameter=peak_bytes_per_parameter,
+        repetitions_whole_s=tuple(map(_whole_s, repetitions)),
+        peak_bytes_per_parameter=costs.peak_bytes,
+        node_ns_per_parameter=costs.node_ns,
+        loop_ns_per_parameter=costs.loop_ns,
         threads_per_peer=plan.threads,
         incomplete_rounds=sum(rounds.incomplete for rounds in repetitions),
         spread=spread(samples),
@@ -253,11 +329,23 @@ def check_memory(*, peers: int, mb: int, available_bytes: int, engines: Sequence
     peer_bytes = sum(ENGINES[name].vectors * mb * 1_000_000 + ENGINES[name].fixed_bytes for name in engines)
     needed_bytes = peers * peer_bytes
     if needed_bytes > available_bytes:
-        or_fewer_engines = ", or compare fewer engines" if len(engines) > 1 else ""
+        or_fewer_engines = ", or compare fewer engines" if set(engines) - {WHOLE_NODE, OURS} else ""
         raise UsageError(
             f"{peers} peers x {mb} MB need about {needed_bytes / 1e9:.1f} GB of memory, "
             f"{available_bytes / 1e9:.1f} GB are free: take fewer peers or a smaller --mb{or_fewer_engines}"
         )
+
+
+def lines(document: Document) -> list[Table | str]:
+    """Format a document for the terminal, with the whole node first."""
+    assert document.whole_node is not None
+    others = [result for result in document.results if result.engine != WHOLE_NODE]
+    baselines = {ratio.engine for ratio in document.whole_node_speedups}
+    return [
+        table([document.whole_node, *others]),
+        *(ratio.describe("The whole node's round") for ratio in document.whole_node_speedups),
+        *(ratio.describe("The bare round") for ratio in document.speedups if ratio.engine in baselines),
+    ]
 
 
 def table(results: Sequence[Result]) -> Table:
@@ -277,6 +365,8 @@ def table(results: Sequence[Result]) -> Table:
             cells.append(cell)
         return cells
 
+    # The bare round has no memory figure of its own.
+    peak_cells = ["" if engine.engine == OURS else f"{engine.peak_bytes_per_parameter:.1f}" for engine in results]
     rows = (
         row("form s", "form_s"),
         row("data s", "data_s"),
@@ -291,14 +381,14 @@ def table(results: Sequence[Result]) -> Table:
         row("extra MB", "rss_extra_bytes", digits=0, unit=1e6),
         row("beyond MB", "rss_beyond_bytes", digits=0, unit=1e6, is_compared=False),
         row("error %", "rms_error", digits=2, unit=0.01, is_compared=False),
-        row("peak B / param", "peak_bytes_per_parameter", digits=1, is_compared=False),
+        ["peak B / param", *peak_cells],
         ["node ns / param", f"{ours.node_ns_per_parameter:.1f}"],
         ["loop ns / param", f"{ours.loop_ns_per_parameter:.1f}"],
     )
     return report.table(
-        ["", *(f"{engine.engine}, {engine.codec}" for engine in results)],
+        ["", *(f"{_TITLES.get(engine.engine, engine.engine)}, {engine.codec}" for engine in results)],
         rows,
         title=f"all-reduce, {ours.peers} peers x {ours.mb} MB, median of {rounds} rounds \\[min-max]",
-        caption="whole: with vote and outer step, which only Tapestry has; a sum of medians",
+        caption="a whole round is a sum of medians; a whole node has a disk, a ledger, guards and verified means",
         show_lines=True,
     )

@@ -5,10 +5,12 @@ that `join` would choose for a volunteer, and the batch is the one that `found` 
 not compiled, because that takes minutes.
 
 The GPU in the comparison is the one that `found` and `join` plan with, so all three commands use the same scale.
+Averaging is timed with real local peers, as in `tapestry bench allreduce`.
 """
 
 import json
 import os
+import sys
 from pathlib import Path
 
 import msgspec
@@ -16,7 +18,7 @@ import torch
 
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME, read_config
 from benchmarks.device.stepping import BOUNDARY, fill_weights, limit_memory, measure_seconds, random_documents
-from benchmarks.harness import BenchError, Machine, ProgressLog, available_memory_bytes, fingerprint
+from benchmarks.harness import ELEMENTS_PER_MB, BenchError, Machine, ProgressLog, available_memory_bytes, fingerprint
 from peers.founding.default_model import planned_run_for_config
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
@@ -33,6 +35,7 @@ from peers.training.memory_modes import MemoryModeSelector
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
+from swarm.errors import UsageError
 from swarm.text.escaping import shell_word
 
 MEASURED_S = 8.0
@@ -40,6 +43,9 @@ MEASURED_S = 8.0
 TYPICAL_GPU = "RTX 3060"
 """The card in benchmarks/results/rungs/cuda.json whose predicted speed is nearest to `GPU_TFLOPS`."""
 _PROGRESS_EVERY_S = 2.0
+_AVERAGING_PEERS = 2
+_AVERAGING_MB = 32
+_AVERAGING_ROUNDS = 3
 
 
 class Gpu(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,6 +77,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     gpu_share: float
     """The speed as a fraction of the typical GPU's."""
     gpu: Gpu
+    averaged_parameters_per_s: float | None = None
+    """The speed of whole rounds between two peers on this machine, or None if it was not measured."""
 
 
 def run(model: str | None, choice: DeviceChoice, threads: int | None, notify: ProgressLog) -> Document:
@@ -122,6 +130,21 @@ def run(model: str | None, choice: DeviceChoice, threads: int | None, notify: Pr
         gpu_share=gpu_share,
         gpu=gpu,
     )
+
+
+def with_averaging(document: Document, notify: ProgressLog) -> Document:
+    """Return the document with the speed of averaging, if this machine can measure that."""
+    if sys.platform != "linux":
+        return document
+    from benchmarks.allreduce.run import time_whole_node  # its measurements need /proc and netlink
+
+    notify(f"averaging {_AVERAGING_MB} MB between {_AVERAGING_PEERS} local peers")
+    try:
+        round_s = time_whole_node(_AVERAGING_PEERS, _AVERAGING_MB, _AVERAGING_ROUNDS)
+    except (BenchError, UsageError, OSError) as error:  # the speed of training is still worth showing
+        notify(f"averaging was not measured ({error}): `tapestry bench allreduce` has options for that")
+        return document
+    return msgspec.structs.replace(document, averaged_parameters_per_s=_AVERAGING_MB * ELEMENTS_PER_MB / round_s)
 
 
 def planned_run(config_json: str, device: Device) -> Charter:
@@ -209,9 +232,15 @@ def lines(document: Document) -> list[str]:
 
     rounded_tflops = float(f"{document.tflops:.2g}")  # two significant digits
     tflops = f"{max(0.001, rounded_tflops):g}"
-    return [
+    summary = [
         f"This machine trains {document.model} at {_format_rate(document.tokens_per_s)} tokens/s.",
         f"That is {share} of the predicted speed of a typical gaming GPU.",
+    ]
+    if document.averaged_parameters_per_s:
+        millions = document.averaged_parameters_per_s / 1e6
+        summary.append(f"Two peers on it average {_format_rate(millions)} million parameters a second.")
+    return [
+        *summary,
         "",
         *details,
         "",

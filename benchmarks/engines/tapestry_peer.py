@@ -197,7 +197,7 @@ async def _exchange_introductions(context: WorkerContext, own: Introduction) -> 
 
 def _initial_state(run: Run, base: Callable[[int], Vector]) -> tuple[Vector, ...]:
     """Return the initial weights, followed by the outer optimizer's vectors."""
-    return (base(run.grid.elements), *(zeros(run.grid.elements) for _ in range(run.outer_optimizer.vectors)))
+    return (base(run.grid.elements), *run.outer_optimizer.zero_state(run.grid.elements))
 
 
 def _with_state_digest(charter: Charter, base: Callable[[int], Vector]) -> Charter:

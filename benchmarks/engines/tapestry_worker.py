@@ -16,12 +16,14 @@ import os
 from itertools import pairwise
 from pathlib import Path
 
+import numpy as np
 import torch
 from msgspec.structs import replace
 
 from benchmarks.engines.tapestry_peer import Introduction, PeerSetup, bench_charter, connect_peers, with_verified_means
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
+from peers.founding.presets import FROM_SCRATCH_OUTER
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Nesterov
@@ -119,6 +121,7 @@ class TapestryWorker(Worker):
         averaged_s = self._averaged_s or settled_s  # a proposal may overtake this peer's own last chunks
         rostered_s = self._rostered_s or averaged_s
         run = self._run
+        outer_bytes = run.outer_optimizer.vectors * np.dtype(run.outer_optimizer.state_dtype).itemsize
         return RoundFigures(
             form_s=rostered_s - called_s,
             data_s=averaged_s - rostered_s,
@@ -126,9 +129,9 @@ class TapestryWorker(Worker):
             commit_cpu_s=self._round_context.replica.step_cpu_s,
             closed_bytes=meter.take_closed_bytes(),
             abroad_bytes=self._abroad_bytes() - abroad_bytes,
-            # The vectors that the algorithm needs: the base and the outer state in float32, the residual in int8, and
+            # The vectors that the algorithm needs: the base in float32, the outer state, the residual in int8, and
             # the encoded means.
-            algorithm_bytes=(4 * (1 + run.outer_optimizer.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
+            algorithm_bytes=(4 + outer_bytes + 1) * run.grid.elements + run.encoded_bytes_total,
             group_size=min(counted_peers(self._engine, self._round_context.head.round)),
         )
 
@@ -172,10 +175,10 @@ class TapestryWorker(Worker):
 
 
 class StoredWorker(TapestryWorker):
-    """A whole node: guards, a ledger, a store on a disk, outer momentum, and vectors shared with a trainer.
+    """A node with guards, a ledger, a store on a disk, outer momentum, and vectors shared with a trainer.
 
-    The memory and the CPU time per parameter are measured on it, and `--variant disk` times it. Its round ends when
-    the new state is on the disk, which in a real run happens long before the next update.
+    Its seconds end when it can take the next update. Its CPU time also covers the checkpoints that it then writes,
+    which in a real run are on the disk long before that update.
     """
 
     async def prepare(self, context: WorkerContext) -> None:
@@ -217,17 +220,24 @@ class StoredWorker(TapestryWorker):
 
 
 class FilesWorker(StoredWorker):
-    """A whole node that keeps its base, momentum, results and residual in files. The update stays in memory."""
+    """A node that keeps its base, momentum, results and residual in files. The update stays in memory."""
 
     def _chunk_stores(self, context: WorkerContext, run: Run, folder: Path) -> ChunkStores:
         return ChunkStores(Placement(state="files", residual="files"), folder)
 
 
 class VerifiedWorker(StoredWorker):
-    """A whole node that verifies its means, and from four peers on tolerates a fault, as after `found --member`."""
+    """The whole node, with the rules of `found --member`. It verifies its means, and among four tolerates a fault.
+
+    Only the rounds differ from such a run's: each averages the whole vector, as soon as all updates are there.
+    """
 
     def _draft_charter(self, context: WorkerContext, introductions: list[Introduction]) -> Charter:
-        return with_needs(with_verified_means(super()._draft_charter(context, introductions)))
+        charter = super()._draft_charter(context, introductions)
+        charter = replace(charter, outer=FROM_SCRATCH_OUTER, governance=replace(charter.governance, ordered_log=True))
+        if isinstance(charter.aggregation, Mean):
+            charter = replace(charter, weights=replace(charter.weights, policy="tokens"))
+        return with_needs(with_verified_means(charter))
 
 
 def counted_peers(engine: Engine, round_number: int) -> list[int]:

@@ -19,7 +19,7 @@ multiprocessing.get_context = lambda method: context
 from peers.cli import main
 main()
 """
-"""The benchmark starts its peers five times, and each would import torch if it were spawned."""
+"""The benchmark starts its peers three times, and each would import torch if it were spawned."""
 TAPESTRY_WITH_SHORT_TIMING = """
 import runpy
 from benchmarks.device import speed
@@ -44,7 +44,10 @@ def test_two_peers_average_with_the_whole_protocol() -> None:
     for figure in FIGURES_WITH_SPREAD:
         lowest, highest = result["spread"][figure]
         assert 0 < lowest <= result[figure] <= highest, figure
-    assert {"node_ns_per_parameter", "loop_ns_per_parameter"} <= result.keys()
+    whole_node = document["whole_node"]
+    assert (whole_node["engine"], whole_node["incomplete_rounds"]) == ("tapestry-verified", 0)
+    assert whole_node["node_ns_per_parameter"] > 0
+    assert whole_node["peak_bytes_per_parameter"] > 2 * ELEMENT_BYTES, "a node holds at least an update and a base"
 
     # Two quantisations and error feedback cost about 1.4 %. A vector without averaging would be off by 100 %.
     assert 0.001 < result["rms_error"] < 0.03
@@ -85,5 +88,6 @@ def test_bare_bench_trains_the_real_model_beside_a_users_packages(tmp_path: Path
     # The speed of the GPU for comparison is calculated, not measured, so it is the same on every machine.
     assert round(document["gpu"]["predicted_tokens_per_s"]) == 12_390
     assert 0 < document["gpu_share"] < 1, "this CPU is slower than that GPU"
+    assert document["averaged_parameters_per_s"] > 0, bench.stderr
     assert bench.stderr.startswith("loading PyTorch\n")
     assert "timing steps of 256 tokens" in bench.stderr

@@ -74,7 +74,7 @@ def _summarise_allreduce() -> _Row:
     return _Row(
         "Averaging 128 MB among 4 peers",
         f"**{speedup.median:.1f} times** as fast as hivemind ({spread})",
-        _format_basis(allreduce.whole_round, page="network", conditions="one machine, large chunks"),
+        _format_basis(allreduce.whole_round, page="network", conditions="whole nodes on one machine"),
     )
 
 

@@ -5,13 +5,13 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.allreduce.run import Result, Speedup, speedup
+from benchmarks.allreduce.run import Document, Result, Speedup, speedup
 from tests.reference.results.table import Rows, Source, format_percent, format_verdict, list_results, read, table
 
 _MAIN_RESULT = "allreduce/4x128.json"
-_TARGET_SPEEDUP = 5
+_TARGET_SPEEDUP = 3.5
 _SECURE_RESULT = "allreduce/4x128-secure.json"
-_TARGET_SECURE_SPEEDUP = 3
+_TARGET_SECURE_SPEEDUP = 2.5
 _TARGET_SECURE_MB = 57
 _TARGET_LOOP_NS = 3
 """The most CPU time that a node's event loop should take per parameter and round."""
@@ -38,9 +38,46 @@ def _cite_allreduce(name: str) -> Source:
     return Source(name, command)
 
 
+def _read_engines(name: str) -> tuple[Result, ...]:
+    """Return the whole node of a result file, followed by the bare round and the baselines."""
+    document = msgspec.convert(read(name), Document)
+    assert document.whole_node is not None
+    return document.whole_node, *document.results
+
+
 def compute_speedup_over_hivemind() -> Speedup:
-    tapestry, hivemind = msgspec.convert(read(_MAIN_RESULT)["results"], list[Result])[:2]
-    return speedup(tapestry, hivemind)
+    whole_node, _, hivemind, *_ = _read_engines(_MAIN_RESULT)
+    return speedup(whole_node, hivemind)
+
+
+def _compare_engines(name: str, target_speedup: float) -> Rows:
+    """Yield a row for each engine in a result file, and how ours compare with hivemind."""
+    engines = _read_engines(name)
+    whole_node, bare, hivemind, *_ = engines
+    assert hivemind.engine == "hivemind"
+    titles = {whole_node.engine: "Tapestry's whole node", bare.engine: "Tapestry's bare round"}
+
+    yield "engine", "seconds", "of which all-reduce", "CPU seconds a peer", "MB sent by a peer", "error"
+    for result in engines:
+        yield (
+            f"{titles.get(result.engine, result.engine)}, {result.codec}",
+            f"{result.whole_s:.2f}",
+            f"{result.round_s:.2f}",
+            f"{result.whole_cpu_s:.2f}",
+            f"{result.wire_bytes_per_peer / 1e6:.1f}",
+            format_percent(result.rms_error),
+        )
+
+    ratio = speedup(whole_node, hivemind)
+    verdict = format_verdict(ratio.median >= target_speedup)
+    yield ratio.describe("The whole node's round") + f" The target of {target_speedup} is {verdict}."
+    yield speedup(bare, hivemind).describe("The bare round")
+    loop_verdict = format_verdict(whole_node.loop_ns_per_parameter <= _TARGET_LOOP_NS)
+    yield (
+        f"For each parameter, the whole node takes {whole_node.peak_bytes_per_parameter:.1f} bytes of memory and "
+        f"{whole_node.node_ns_per_parameter:.1f} ns of CPU time, of which its event loop takes "
+        f"{whole_node.loop_ns_per_parameter:.1f} (target {_TARGET_LOOP_NS}: {loop_verdict})."
+    )
 
 
 def _format_with_spread(result: Any, field: str) -> str:
@@ -55,78 +92,36 @@ def _format_whole_round_s(result: Any) -> str:
     return f"{result['round_s'] + result['commit_s']:.2f}"
 
 
-def _compute_sent_mb(result: Any) -> int:
-    return round(result["wire_bytes_per_peer"] / 1e6)
-
-
 @table("All-reduce", "Measured")
 def whole_round() -> Rows:
     """Four processes average 128 MB of float32 over loopback, so this table shows the cost in CPU time rather than
-    bandwidth. The all-reduce includes forming the group, and only Tapestry also votes and takes an outer step. Tapestry
-    signs its means here, but runs without guards, ledger and outer momentum. The engines take turns round by
-    round, and each repetition starts new processes and gives one ratio. The ratio also depends on the processor. Nodes
-    run under `SCHED_BATCH`, which helps when processes share a core, while hivemind uses the default scheduler.
+    bandwidth. The all-reduce includes forming the group, and only Tapestry also votes and takes an outer step. The
+    *whole node* has what `found --member` switches on: a disk, a ledger, guards, outer momentum, verified means and one
+    tolerated fault. The *bare round* has none of these, and gloo does not even encrypt.
+
+    The engines take turns round by round, and each repetition starts new processes and gives one ratio. The ratio also
+    depends on the processor and the disk. Nodes run under `SCHED_BATCH`, which helps when processes share a core, while
+    hivemind uses the default scheduler.
     """
-    tapestry, hivemind, gloo = read(_MAIN_RESULT)["results"][:3]
-    assert (tapestry["engine"], hivemind["engine"], gloo["engine"]) == ("tapestry", "hivemind", "gloo")
-
-    yield "engine", "seconds", "CPU seconds a peer", "MB sent by a peer"
-    whole_cpu_s = tapestry["cpu_s_per_peer"] + tapestry["commit_cpu_s_per_peer"]
-    yield (
-        "Tapestry, int8: whole round, with vote and outer step",
-        _format_whole_round_s(tapestry),
-        f"{whole_cpu_s:.2f}",
-        _compute_sent_mb(tapestry),
-    )
-    results = {"Tapestry, int8": tapestry, "hivemind, int8": hivemind, "gloo, float32, unencrypted": gloo}
-    for label, result in results.items():
-        yield (
-            f"{label}: all-reduce alone",
-            f"{result['round_s']:.2f}",
-            f"{result['cpu_s_per_peer']:.2f}",
-            _compute_sent_mb(result),
-        )
-
-    ratio = compute_speedup_over_hivemind()
-    yield f"{ratio} The target of {_TARGET_SPEEDUP} is {format_verdict(ratio.median >= _TARGET_SPEEDUP)}."
-    node_ns = tapestry["node_ns_per_parameter"]
-    loop_ns = tapestry["loop_ns_per_parameter"]
-    loop_verdict = format_verdict(loop_ns <= _TARGET_LOOP_NS)
-    yield (
-        f"In a separate run with guards, ledger and disk, a node takes {node_ns:.1f} ns of CPU time per parameter, "
-        f"of which its event loop takes {loop_ns:.1f} (target {_TARGET_LOOP_NS}: {loop_verdict})."
-    )
+    yield from _compare_engines(_MAIN_RESULT, _TARGET_SPEEDUP)
     yield _cite_allreduce(_MAIN_RESULT)
 
 
 @table("A secure round", "Measured")
 def secure_round() -> Rows:
-    """Four processes average 128 MB of float32 as above, but with secure aggregation in one byte, verified means and
-    one tolerated fault. Tapestry's time includes the vote and the outer step. hivemind averages in 8 bits without
-    masks.
+    """Four processes average 128 MB of float32 as above, but with secure aggregation in one byte. Here the bare round
+    also verifies its means and tolerates one fault. hivemind averages in 8 bits without masks.
     """
-    tapestry, hivemind = msgspec.convert(read(_SECURE_RESULT)["results"], list[Result])[:2]
-
-    yield "engine", "seconds", "CPU seconds a peer", "MB sent by a peer", "error"
-    for label, result in {"Tapestry, masked": tapestry, "hivemind, unmasked": hivemind}.items():
-        sent_mb = f"{result.wire_bytes_per_peer / 1e6:.1f}"
-        yield label, f"{result.whole_s:.2f}", f"{result.whole_cpu_s:.2f}", sent_mb, format_percent(result.rms_error)
-
-    ratio = speedup(tapestry, hivemind)
-    speed_verdict = format_verdict(ratio.median >= _TARGET_SECURE_SPEEDUP)
-    yield f"{ratio} The target of {_TARGET_SECURE_SPEEDUP} is {speed_verdict}."
-    traffic_verdict = format_verdict(tapestry.wire_bytes_per_peer <= _TARGET_SECURE_MB * 1e6)
+    yield from _compare_engines(_SECURE_RESULT, _TARGET_SECURE_SPEEDUP)
+    whole_node, *_ = _read_engines(_SECURE_RESULT)
+    traffic_verdict = format_verdict(whole_node.wire_bytes_per_peer <= _TARGET_SECURE_MB * 1e6)
     yield f"The target of at most {_TARGET_SECURE_MB} MB a peer is {traffic_verdict}."
-    yield (
-        f"In a separate run with ledger and disk, a node takes {tapestry.node_ns_per_parameter:.1f} ns of CPU time per "
-        f"parameter, of which its event loop takes {tapestry.loop_ns_per_parameter:.1f}."
-    )
     yield _cite_allreduce(_SECURE_RESULT)
 
 
 @table("Flower's SecAgg+", "Measured")
 def flower() -> Rows:
-    """The secure round above takes turns with Flower's own client mod and server workflow, on the same vectors.
+    """The bare secure round above takes turns with Flower's own client mod and server workflow, on the same vectors.
 
     The comparison favours Flower. Its clients are threads that hand their messages to the server by reference, so its
     figures include no transport and no encryption, and its bytes are those of the masked vectors alone. Its round ends
@@ -135,7 +130,7 @@ def flower() -> Rows:
     quantiser, whereas Tapestry relies on error feedback.
     """
     run = read("flower.json")
-    labels = {"tapestry": "Tapestry: whole round", "flower": f"Flower {run['flower']}: without transport"}
+    labels = {"tapestry": "Tapestry's bare round", "flower": f"Flower {run['flower']}: without transport"}
 
     yield "engine", "seconds", "CPU seconds a peer", "MB sent by a peer", "error"
     for engine, label in labels.items():
@@ -148,7 +143,8 @@ def flower() -> Rows:
             format_percent(figures["rms_error"], decimals=4),
         )
     ratios = tuple(run["ratios"])
-    yield str(Speedup(engine="Flower", median=run["ratio"], min=min(ratios), max=max(ratios), ratios=ratios))
+    ratio = Speedup(engine="Flower", median=run["ratio"], min=min(ratios), max=max(ratios), ratios=ratios)
+    yield ratio.describe("The bare round")
     yield Source("flower.json")
 
 
@@ -185,15 +181,18 @@ def _format_allreduce_row(file_label: str, result: Any) -> tuple[str, ...]:
 @table("All-reduce at other sizes", "Measured")
 def other_sizes() -> Rows:
     """Compare rows only within one result file, because the files come from different commits and processors. The error
-    is the relative root mean square against the exact mean. `tapestry-disk` adds outer momentum and writes votes,
-    results and checkpoints to disk, and `tapestry-files` also keeps its vectors in files, which fit the page cache at
-    this size. These runs have one fragment, so a node holds its state twice. Where a command below has no
+    is the relative root mean square against the exact mean. `tapestry` is the bare round, but its memory is that of a
+    node with a disk. `tapestry-disk` adds outer momentum and writes votes, results and checkpoints to disk.
+    `tapestry-files` also keeps its vectors in files, which fit the page cache at this size, and `tapestry-verified` is
+    the whole node. These runs have one fragment, so a node holds its state twice. Where a command below has no
     `--repetitions`, the engines were timed once, one after another.
     """
     time_titles = "all-reduce, s", "vote and outer step, s", "whole round, s"
     yield "file (peers x MB)", "engine", *time_titles, "error", "outer step, CPU s", "peak bytes a parameter"
     for name in list_results("allreduce/*.json"):
-        for result in read(name)["results"]:
+        document = read(name)
+        whole_nodes = [document["whole_node"]] if "whole_node" in document else []
+        for result in (*whole_nodes, *document["results"]):
             yield _format_allreduce_row(Path(name).stem, result)
         yield _cite_allreduce(name)
 

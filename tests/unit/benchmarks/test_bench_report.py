@@ -33,6 +33,9 @@ def make_sample(data_s: float) -> harness.Sample:
         "cpu_s_per_peer": data_s / 2,
         "commit_cpu_s_per_peer": 0.25,
         "wire_bytes_per_peer": 1e9,
+        "node_cpu_s": data_s,
+        "loop_cpu_s": data_s / 10,
+        "peak_bytes": 1e8 * data_s,
         "rss_extra_bytes": 1_000_000,
         "rss_beyond_bytes": 200_000,
         "rms_error": 0.01,
@@ -43,7 +46,7 @@ def make_result(engine: str, *repetitions: list[float]) -> run.Result:
     """Summarise repetitions, each of which lists its rounds' `data_s`, and has had one incomplete round."""
     plan = Plan(sites=(Site(),) * 4, codec="int8", elements=32_000_000)
     rounds = [harness.Rounds(list(map(make_sample, seconds)), incomplete=1) for seconds in repetitions]
-    return run.result(engine, plan, rounds, peak_bytes_per_parameter=21.5)
+    return run.result(engine, plan, rounds, run.Costs(peak_bytes=21.5))
 
 
 def test_engines_take_turns_and_an_incomplete_round_is_repeated() -> None:
@@ -72,22 +75,27 @@ def test_the_speedup_compares_engines_within_each_repetition() -> None:
 
     assert (ours.rounds, ours.incomplete_rounds) == (3, 3)
     assert speedup.ratios == pytest.approx((4.0, 4.5, 6.0))
-    assert str(speedup).endswith("4.50 times as fast as hivemind's (median of 3 repetitions, from 4.00 to 6.00).")
+    text = speedup.describe("It")
+    assert text == "It is 4.50 times as fast as hivemind's (median of 3 repetitions, from 4.00 to 6.00)."
 
 
-def test_a_comparison_is_repeated_three_times_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    hivemind_data_s = iter([4.7, 3.7, 6.7])  # whole rounds of 5, 4 and 7 s, against our 1 s
+@pytest.fixture
+def stand_in_engines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let rounds take 2 s with the whole node and 1 s bare. hivemind's take 5, 4 and 7 s in the three repetitions."""
+    hivemind_data_s = iter([4.7, 3.7, 6.7])
 
     def measure_in_turns(plans: dict[str, Plan], rounds: int, notify: harness.ProgressLog) -> dict[str, harness.Rounds]:
-        assert list(plans) == ["tapestry", "hivemind"]
-        data_s = {"tapestry": 0.7, "hivemind": next(hivemind_data_s)}
+        assert list(plans) == ["tapestry-verified", "tapestry", "hivemind"]
+        data_s = {"tapestry-verified": 1.7, "tapestry": 0.7, "hivemind": next(hivemind_data_s)}
         return {engine: harness.Rounds([make_sample(data_s[engine])] * rounds) for engine in plans}
 
     monkeypatch.setattr(run, "measure_in_turns", measure_in_turns)
-    monkeypatch.setattr(run, "bytes_per_parameter", lambda plan, notify: 20.0)
-    monkeypatch.setattr(run, "ns_per_parameter", lambda plan, rounds, notify: (30.0, 3.0))
+    monkeypatch.setattr(run, "measure_idle", lambda plan: [make_sample(0.1)])
     monkeypatch.setattr(run, "available_memory_bytes", lambda: 10**11)
 
+
+@pytest.mark.usefixtures("stand_in_engines")
+def test_a_comparison_is_repeated_three_times_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = CliRunner().invoke(app, ["allreduce", "--baseline", "hivemind", "--rounds", "2", "--json"])
 
     document = json.loads(outcome.stdout)
@@ -95,9 +103,30 @@ def test_a_comparison_is_repeated_three_times_by_default(monkeypatch: pytest.Mon
     assert [speedup["median"], speedup["min"], speedup["max"]] == pytest.approx([5.0, 4.0, 7.0])
     assert [result["rounds"] for result in document["results"]] == [2, 2]
 
-    # The README's table of results can be made from this document.
+    # The README's table of results can be made from this document, and states the whole node's figure.
     monkeypatch.setattr("tests.reference.results.allreduce.read", lambda name: document)
-    assert "**5.0 times** as fast as hivemind (median of 3 runs, 4.0 to 7.0)" in headline.table()
+    assert "**2.5 times** as fast as hivemind (median of 3 runs, 2.0 to 3.5)" in headline.table()
+
+
+@pytest.mark.usefixtures("stand_in_engines")
+def test_the_variant_verified_is_the_whole_node_and_runs_once() -> None:
+    outcome = CliRunner().invoke(app, ["allreduce", "--baseline", "hivemind", "--variant", "verified", "--json"])
+
+    document = json.loads(outcome.stdout)
+    bare, _, verified = document["results"]
+    assert verified == document["whole_node"]
+    assert [ratio["engine"] for ratio in document["whole_node_speedups"]] == ["hivemind"]
+    # Its 8 million parameters take 160 MB and 1.6 s more than an idle peer does.
+    for result in (verified, bare):
+        assert (result["peak_bytes_per_parameter"], result["node_ns_per_parameter"]) == pytest.approx((20, 200))
+
+
+@pytest.mark.usefixtures("stand_in_engines")
+def test_the_text_leads_with_the_whole_node() -> None:
+    text = CliRunner().invoke(app, ["allreduce", "--baseline", "hivemind"]).stdout
+
+    assert text.index("whole node") < text.index("bare round") < text.index("hivemind")
+    assert text.index("The whole node's round is 2.50 times") < text.index("The bare round is 5.00 times")
 
 
 def test_result_has_medians_and_spread() -> None:
@@ -131,7 +160,7 @@ def test_table_shows_ratios_against_ours() -> None:
 
 
 def test_table_shows_the_whole_round_beside_the_all_reduce() -> None:
-    table = render(run.table([make_result("tapestry", [1.0])]), width=80)
+    table = render(run.table([make_result(run.WHOLE_NODE, [1.0])]), width=80)
 
     rows = [line.strip("│").split("│") for line in table.splitlines() if "│" in line]
     medians = {row[0].strip(): row[1].split()[0] for row in rows}

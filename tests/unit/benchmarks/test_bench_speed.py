@@ -65,6 +65,21 @@ def test_the_text_names_the_model_the_prediction_and_the_next_steps(folder: Path
     assert "`tapestry bench --help`" in text
 
 
+def test_averaging_is_added_to_the_result_and_its_failure_loses_nothing(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    document = speed.run(str(folder), "cpu", 1, lambda _: None)
+    notes: list[str] = []
+
+    monkeypatch.setattr("benchmarks.allreduce.run.available_memory_bytes", lambda: 10**6)
+    assert speed.with_averaging(document, notes.append) == document
+    assert notes[-1].startswith("averaging was not measured (2 peers x 32 MB need about")
+
+    monkeypatch.setattr("benchmarks.allreduce.run.time_whole_node", lambda peers, mb, rounds: 0.25)
+    lines = speed.lines(speed.with_averaging(document, notes.append))
+    assert "Two peers on it average 32 million parameters a second." in lines
+
+
 def test_the_default_model_has_short_steps_on_a_cpu_and_full_ones_on_a_gpu() -> None:
     on_cpu = speed.planned_run(json.dumps(SMOLLM2), Device("cpu", "a processor", 2**34, ("fp32",)))
     on_gpu = speed.planned_run(json.dumps(SMOLLM2), Device("cuda", "a card", 2**33, ("bf16",)))
