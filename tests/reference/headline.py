@@ -46,7 +46,7 @@ def _summarise_equal_tokens() -> _Row:
     for arm, name in (("ddp-muon", "DDP"), ("hivemind", "hivemind")):
         loss_percent = 100 * (ours["loss"] / rows[arm]["loss"] - 1)
         bytes_percent = 100 * ours["sent_bytes_per_peer"] / rows[arm]["sent_bytes_per_peer"]
-        comparisons.append(f"**{loss_percent:+.0f} %** against {name}, with {bytes_percent:.0f} % of its bytes")
+        comparisons.append(f"**{loss_percent:+.1f} %** against {name}, with {bytes_percent:.0f} % of its bytes")
     return _Row(
         "Loss of 4 peers on equal tokens",
         "; ".join(comparisons),

@@ -21,9 +21,10 @@ def equal_tokens() -> Rows:
     ![The loss of each way to train, beside that of one machine](RESULTS/shakespeare.png)
 
     - The four peers share two cores, so the table does not compare speed. The rivals wait for every averaging, which
-      costs them no tokens. The built-in trainers keep training, and get each result over half a round late.
-    - Tapestry's losses depend on the machine, because most of its rounds last a fixed time. Own loops average every
-      five seconds by default, and every three in the row with shorter rounds.
+      costs them no tokens. The built-in trainers keep training, and get each result a third of a round late.
+    - Tapestry's losses depend on the machine, because most of its rounds follow the clock.
+    - A volunteer's trainer runs at a lower priority than its node, and a member's does not. On shared cores, the
+      consortia therefore get their results later.
     - The rivals were tuned on half the tokens, so their rate can be too high for the whole run. The *bare loop* shows
       this: it is one process with the built-in trainer's rate and batch, and beats the tuned machine.
     - With one peer late and one killed, about three train at a time, so each makes more of the steps.
