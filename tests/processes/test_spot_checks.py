@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.python_reference import reference_pages
 from swarm import events
-from tests.processes.commands import assert_same_states
+from tests.processes.commands import assert_same_states, wait_for
 from tests.processes.slow_steps import SlowSteps
 from tests.processes.spot_checked_run import found_spot_checked_run
 
@@ -28,11 +28,15 @@ def test_trainer_spot_checks_another_for_the_server(slow_steps: SlowSteps, clean
     for volunteer in (*trainers, *stand_ins):
         volunteer.wait_for(events.FirstCounted)
 
-    with slow_steps.full_speed():  # a check advances by a few sequences in each step
-        spot_check = server.wait_for(events.Audited, limit_s=600)
+    def checks_with_signal() -> list[events.Audited]:
+        """An event rounds t to a tenth, so an early check can report 0 by chance."""
+        return [check for check in server.events_of(events.Audited) if any(check.t.values())]
 
+    with slow_steps.full_speed():  # a check advances by a few sequences in each step
+        wait_for("a spot check with a t other than 0", checks_with_signal, 600)
+
+    spot_check = checks_with_signal()[0]
     t_statistic_by_peer = spot_check.t
-    assert any(t_statistic_by_peer.values()), spot_check
     assert spot_check.auditor not in t_statistic_by_peer, "the checker must not check itself"
     assert {spot_check.auditor, *t_statistic_by_peer} == {trainer.id for trainer in trainers}
     assert spot_check.seconds > 0, spot_check
