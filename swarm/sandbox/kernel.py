@@ -8,7 +8,7 @@ import os
 import platform
 import struct
 import sys
-import time
+import threading
 from contextlib import suppress
 from pathlib import Path
 
@@ -144,7 +144,7 @@ def _write_autogroup(nice: int) -> None:
         try:
             Path("/proc/self/autogroup").write_text(str(nice), encoding="utf-8")
         except BlockingIOError:
-            time.sleep(_AUTOGROUP_PAUSE_S)
+            threading.Event().wait(_AUTOGROUP_PAUSE_S)  # `swarm.clock` would load asyncio into the launcher
         else:
             return
 
