@@ -78,7 +78,7 @@ def speed(
 @app.command()
 def allreduce(
     peers: Annotated[int, typer.Option(min=2, max=64, help="Peers, each a process of its own.")] = 4,
-    mb: Annotated[int, typer.Option(min=1, help="Float32 vector per peer, in 10^6 bytes.")] = 32,
+    mb: Annotated[int, typer.Option(min=1, help="Float32 vector per peer, in 10^6 bytes.")] = 128,
     codec: Annotated[
         Literal["int8", "int4", "int2", "bfloat16", "float32", "secagg16", "secagg8"],
         typer.Option(

@@ -206,14 +206,20 @@ def run(
             f"secure aggregation takes {SECURE_MEMBERS} peers: of two, each can compute the other's update"
         )
     names = tuple(dict.fromkeys((WHOLE_NODE, OURS, *baselines)))
-    check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes(), engines=names)
+    # Taking turns needs the memory for all engines at once, which is worth it only for a comparison.
+    groups = [names] if baselines else [(name,) for name in names]
+    for group in groups:
+        check_memory(peers=peers, mb=mb, available_bytes=available_memory_bytes(), engines=group)
     machine = fingerprint()
 
     plans = {name: _plan(name, peers, mb, codec, chunk_size) for name in names}
     timings: list[dict[str, Rounds]] = []
     for number in range(1, repetitions + 1):
         notify(f"repetition {number} of {repetitions}")
-        timings.append(measure_in_turns(plans, rounds, notify))
+        timing: dict[str, Rounds] = {}
+        for group in groups:
+            timing |= measure_in_turns({name: plans[name] for name in group}, rounds, notify)
+        timings.append(timing)
 
     by_name: dict[str, Result] = {}
     for name, plan in plans.items():
@@ -329,7 +335,7 @@ def check_memory(*, peers: int, mb: int, available_bytes: int, engines: Sequence
     peer_bytes = sum(ENGINES[name].vectors * mb * 1_000_000 + ENGINES[name].fixed_bytes for name in engines)
     needed_bytes = peers * peer_bytes
     if needed_bytes > available_bytes:
-        or_fewer_engines = ", or compare fewer engines" if set(engines) - {WHOLE_NODE, OURS} else ""
+        or_fewer_engines = ", or compare fewer engines" if len(engines) > 1 else ""
         raise UsageError(
             f"{peers} peers x {mb} MB need about {needed_bytes / 1e9:.1f} GB of memory, "
             f"{available_bytes / 1e9:.1f} GB are free: take fewer peers or a smaller --mb{or_fewer_engines}"

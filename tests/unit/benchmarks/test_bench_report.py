@@ -116,9 +116,9 @@ def test_the_variant_verified_is_the_whole_node_and_runs_once() -> None:
     bare, _, verified = document["results"]
     assert verified == document["whole_node"]
     assert [ratio["engine"] for ratio in document["whole_node_speedups"]] == ["hivemind"]
-    # Its 8 million parameters take 160 MB and 1.6 s more than an idle peer does.
+    # Its 32 million parameters take 160 MB and 1.6 s more than an idle peer does.
     for result in (verified, bare):
-        assert (result["peak_bytes_per_parameter"], result["node_ns_per_parameter"]) == pytest.approx((20, 200))
+        assert (result["peak_bytes_per_parameter"], result["node_ns_per_parameter"]) == pytest.approx((5, 50))
 
 
 @pytest.mark.usefixtures("stand_in_engines")
