@@ -115,7 +115,8 @@ def measure_round(workers: Workers, resting_bytes: Sequence[int], index: int) ->
 def measure_idle(plan: Plan) -> list[Sample]:
     """Return a few rounds of the plan's engine with a tiny vector, which show its fixed costs. Raises BenchError."""
     idle_plan = replace(plan, elements=_IDLE_ELEMENTS, fragments=1)
-    return measure_in_turns({"idle": idle_plan}, _IDLE_ROUNDS, lambda _: None)["idle"].samples
+    samples, _ = measure(idle_plan, _IDLE_ROUNDS, lambda _: None)
+    return samples
 
 
 def measure_peak_bytes(plan: Plan) -> int:
