@@ -25,6 +25,7 @@ def found(shape: Llama, context: int, options: RunOptions) -> Charter:
         pytest.param(64, RunOptions(tokens=1_536_000), 16, 3, id="a short context"),
         pytest.param(256, RunOptions(tokens=1_536_000), 4, 10, id="the usual context"),
         pytest.param(64, RunOptions(tokens=800_000), 8, 5, id="a short run"),
+        pytest.param(64, RunOptions(tokens=300_000), 4, 10, id="too short for a larger batch"),
         pytest.param(64, RunOptions(tokens=1_536_000, peers=4), 8, 5, id="more peers share the steps"),
         pytest.param(64, RunOptions(inner_optimizer="adamw"), 4, 10, id="AdamW"),
         pytest.param(64, RunOptions(batch_size=12), 12, 10, id="a typed batch"),
