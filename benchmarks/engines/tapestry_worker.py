@@ -229,7 +229,7 @@ class FilesWorker(StoredWorker):
 class VerifiedWorker(StoredWorker):
     """The whole node, with the rules of `found --member`. It verifies its means, and among four tolerates a fault.
 
-    Only the rounds differ from such a run's: each averages the whole vector, as soon as all updates are there.
+    Unlike in such a run, each round averages the whole vector as soon as all updates are there, within long deadlines.
     """
 
     def _draft_charter(self, context: WorkerContext, introductions: list[Introduction]) -> Charter:

@@ -25,7 +25,7 @@ from swarm.errors import UsageError
 _MIN_FIXED_ROUND_S = 5.0
 """This leaves a CPU time for some steps of a small network."""
 _MIN_EXTENDED_ROUND_S = 2.0
-"""Loops can extend this to 16 seconds, which is enough for peers on different continents."""
+"""Loops can extend this to 16 seconds, which allows for steps of one second, or for results that take four."""
 _DEFAULT_RATE = 1e-3
 """The default of torch's AdamW."""
 OWN_LOOP_OUTER = Nesterov(lr=1.0, momentum=0.7, schedule="on_request", state_dtype="bfloat16")

@@ -145,7 +145,7 @@ class Training(_Part, frozen=True, kw_only=True):
     min_round_tokens: int = 0
     """If all peers together are too slow for this many tokens in `round_seconds`, rounds are extended to fit them, up
     to eight times that length or five minutes. The plan then takes hardly more rounds and traffic than its
-    founder expected. With 0, rounds are never extended. This needs `run.rests_after_plan`."""
+    founder expected. With 0, tokens extend no round. This needs `run.rests_after_plan`."""
     min_round_steps: int = 0
     """For trainers of unknown speed. Rounds are extended, within the same limit, until half of the trainers make this
     many steps in one, and get each result within a quarter of the time between two averagings of those weights."""
