@@ -29,6 +29,7 @@ reserve_space = _system.reserve_space
 allocated_bytes = _system.allocated_bytes
 clone_content = _system.clone_content
 start_writeback = _system.start_writeback
+set_direct_io = _system.set_direct_io
 sync_path = _system.sync_path
 
 rename_path = _system.rename_path

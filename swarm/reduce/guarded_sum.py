@@ -10,7 +10,7 @@ Two *guards* change the plain weighted mean:
 The *length* of an update is its Euclidean norm. Besides single updates, the inputs may be the means of whole groups of
 peers (`mean_inputs.py`).
 
-Shape letter: n elements of the chunk.
+Shape letters: n elements of the chunk, s elements of a sample.
 """
 
 import math
@@ -23,10 +23,10 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import Judge
 from swarm.reduce.length_guard import LengthGuard
 from swarm.reduce.magnitudes import magnitude_pattern
-from swarm.reduce.mean_inputs import InputKey, MeanInput, decode_values
+from swarm.reduce.mean_inputs import InputKey, MeanInput, inner_product, norm_and_sample
 from swarm.reduce.update_agreement import SummedChunk, measure_evidence
 from swarm.vector.codec_base import Codec
-from swarm.vector.grid import Buffer, Vector, add_weighted, sum_of_squares
+from swarm.vector.grid import Buffer, Vector, add_weighted
 
 
 @dataclass(frozen=True)
@@ -123,13 +123,14 @@ class GuardedSum:
 
     def add_mean(self, data: Buffer, weight: int, length: float, peers: Collection[PeerId] = ()) -> None:
         """Add the validated, encoded mean of a group of peers, whose updates have the mean length `length`."""
+        norm, _ = norm_and_sample(self._codec, data, self.sum_n.size)
         group_mean = MeanInput(
             author=None,
             peers=peers,
             values=data,
             weight=weight,
             votes=self._votes_of(peers),
-            norm=math.sqrt(sum_of_squares(self._decode(data))),
+            norm=norm,
             length=length,
             peak=self._record_peak(peers, length),
         )
@@ -139,8 +140,7 @@ class GuardedSum:
     def _add_update(
         self, peer: PeerId, values: Vector | Buffer, weight: int, *, may_be_noise: bool, max_rms: float
     ) -> None:
-        x_n = self._decode(values)
-        norm = math.sqrt(sum_of_squares(x_n))
+        norm, sample_s = norm_and_sample(self._codec, values, self.sum_n.size)
         if norm > max_rms * self._length_per_rms:
             self._above_max_rms.add(peer)
             with self._judge.lock:
@@ -155,7 +155,7 @@ class GuardedSum:
             norm=norm,
             length=norm,
             may_be_noise=may_be_noise,
-            pattern=None if may_be_noise else magnitude_pattern(x_n),
+            pattern=None if may_be_noise else magnitude_pattern(sample_s),
             peak=self._record_peak([peer], norm),
         )
         self._add_input(peer, update)
@@ -172,9 +172,6 @@ class GuardedSum:
         """Record a chunk of these peers, and return the length of their largest recent one (`peaks.py`)."""
         with self._judge.lock:
             return self._judge.peaks.observe(peers, length / self._length_per_rms) * self._length_per_rms
-
-    def _decode(self, values: Vector | Buffer) -> Vector:
-        return decode_values(self._codec, values, self.sum_n.size)
 
     def _accumulate(self, key: InputKey, mean_input: MeanInput) -> None:
         """Add an input to `sum_n`. The first one overwrites the buffer."""
@@ -223,7 +220,7 @@ class GuardedSum:
         by_peer: dict[PeerId, InnerProduct] = {}
         for key, factor in self._summed_factors.items():
             mean_input = self._inputs[key]
-            value = float(np.dot(self._decode(mean_input.values), along_n))
+            value = inner_product(self._codec, mean_input.values, along_n)
             product = InnerProduct(value, factor, is_of_group=mean_input.author is None)
             by_peer |= dict.fromkeys(mean_input.peers, product)
         return by_peer

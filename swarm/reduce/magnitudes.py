@@ -55,10 +55,14 @@ class Pattern:
         return float(np.dot(self.magnitudes_s, other.magnitudes_s)) > _WEIGHT_DECAY_CORRELATION
 
 
-def magnitude_pattern(values_n: Vector) -> Pattern | None:
-    """Return the pattern of an update's chunk, or None if all sampled magnitudes are equal."""
-    stride = max(1, values_n.size // _SAMPLE_ELEMENTS) | 1  # odd, so that the sample covers all columns of a matrix
-    sample_s = np.abs(values_n[::stride])
+def sample_stride(elements: int) -> int:
+    """Return the distance between the sampled elements of a chunk. It is odd, to cover all columns of a matrix."""
+    return max(1, elements // _SAMPLE_ELEMENTS) | 1
+
+
+def magnitude_pattern(values_s: Vector) -> Pattern | None:
+    """Return the pattern of the values sampled from an update's chunk, or None if all their magnitudes are equal."""
+    sample_s = np.abs(values_s)
     centred_s = sample_s - sample_s.mean()
     norm = float(np.linalg.norm(centred_s))
     if not norm > 0:

@@ -4,18 +4,19 @@ An input is either one peer's update, or the mean that a whole group of peers ha
 compare inputs by their *length*, which for a single update is its Euclidean norm. Averaging makes a group's mean
 shorter than the updates in it, so its length is instead the mean norm of those updates, which its sender states.
 
-Shape letter: n elements of the chunk.
+Shape letters: n elements of the chunk, s elements of a sample.
 """
 
+import math
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 import numpy as np
 
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.magnitudes import Pattern
+from swarm.reduce.magnitudes import Pattern, sample_stride
 from swarm.vector.codec_base import Codec
-from swarm.vector.grid import Buffer, Vector
+from swarm.vector.grid import Buffer, Vector, sum_of_squares
 from swarm.vector.threads import scratch
 
 InputKey = PeerId | int
@@ -57,6 +58,22 @@ def decode_values(codec: Codec, values: Vector | Buffer, elements: int) -> Vecto
     values_n = scratch(elements)
     codec.decode_into(values, values_n, is_checked=True)
     return values_n
+
+
+def inner_product(codec: Codec, values: Vector | Buffer, along_n: Vector) -> float:
+    """Return the inner product of some values, encoded or not, with a vector."""
+    if isinstance(values, np.ndarray):
+        return float(np.dot(values, along_n))
+    return codec.inner_product(values, along_n)
+
+
+def norm_and_sample(codec: Codec, values: Vector | Buffer, elements: int) -> tuple[float, Vector]:
+    """Return the Euclidean norm of some values, encoded or not, and the sample from which their `Pattern` is made."""
+    stride = sample_stride(elements)
+    if isinstance(values, np.ndarray):
+        return math.sqrt(sum_of_squares(values)), values[::stride]
+    squares, sample_s = codec.squares_and_sample(values, elements, stride)
+    return math.sqrt(squares), sample_s
 
 
 def median_length(inputs: Iterable[MeanInput]) -> float:

@@ -9,12 +9,9 @@ Shape letter: n elements of a chunk.
 
 import math
 
-import numpy as np
-
 from swarm.chain.run import Run
-from swarm.vector.blocks import BlockCodec
 from swarm.vector.grid import Buffer, Vector, sum_of_squares
-from swarm.vector.threads import on_loop, scratch
+from swarm.vector.threads import on_loop
 
 _OPPOSED_COSINE = -0.1
 """Unrelated vectors, such as those of a chunk that this peer has not trained, stay well above this."""
@@ -30,15 +27,12 @@ class OpposedResults:
     def compare(self, chunk: int, result: Buffer, update_n: Vector) -> None:
         """Compare a validated result with the chunk of this peer's update that is said to be in it."""
         codec = self._run.result_codec
-        if isinstance(codec, BlockCodec) and codec.inner_product(result, update_n) >= 0:
-            return  # the usual case, which needs no decoding
-
-        result_n = scratch(update_n.size)
-        codec.decode_into(result, result_n, is_checked=True)
-        product = float(np.dot(result_n, update_n))
+        product = codec.inner_product(result, update_n)
         if product >= 0:
             return
-        norms = math.sqrt(sum_of_squares(result_n) * sum_of_squares(update_n))
+
+        result_squares, _ = codec.squares_and_sample(result, update_n.size, stride=update_n.size)
+        norms = math.sqrt(result_squares * sum_of_squares(update_n))
         if norms > 0 and product / norms < _OPPOSED_COSINE:
             on_loop(self._cosines.__setitem__, chunk, product / norms)
 

@@ -14,13 +14,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 
-import numpy as np
-
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import MIN_MAGNITUDE_AGREEMENT, Agreement
 from swarm.reduce.length_guard import IDLE_SHARE, MAX_MEDIAN_LENGTHS, LengthGuard
 from swarm.reduce.magnitudes import Pattern, magnitude_agreements, structure_score
-from swarm.reduce.mean_inputs import InputKey, MeanInput, decode_values
+from swarm.reduce.mean_inputs import InputKey, MeanInput, decode_values, inner_product
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Vector, sum_of_squares
 
@@ -112,7 +110,7 @@ def _direction_agreements(chunk: SummedChunk) -> dict[PeerId, Agreement]:
             continue  # a single other update could only agree with itself
 
         # projection = <u_i, S>, and other_sum_squared = |S - p_i u_i|^2.
-        projection = float(np.dot(chunk.decode(update), chunk.sum_n)) / update.norm
+        projection = inner_product(chunk.codec, update.values, chunk.sum_n) / update.norm
         other_sum_squared = sum_squared - 2 * own_pull * projection + own_pull * own_pull
         agreements[update.author] = Agreement(
             with_others=(projection - own_pull) / other_pulls,

@@ -11,8 +11,7 @@ import mmap
 import os
 import shutil
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
-from itertools import count
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -26,17 +25,10 @@ from swarm.platform.files import (
     sync_path,
     write_all,
 )
+from swarm.storage.staged_file import StagedFile
 
 if TYPE_CHECKING:  # that module imports numpy, which a command that only writes files does not need
     from swarm.vector.grid import Buffer
-
-_WRITES = count()
-"""Numbers the temporary files of this process."""
-_SYNC_EVERY_BYTES = 32 * 1024 * 1024
-"""A large file is synced whenever this many bytes have been written. Saving a Paxos vote has to wait for all data that
-is not synced yet, so there must never be much of it."""
-_MIN_HOLE_BYTES = 2**20
-"""A part of at least this size that is all zeros is not written, and becomes a hole in a sparse file."""
 
 
 def read_file(path: Path) -> bytes | None:
@@ -79,39 +71,10 @@ async def write_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644
 
 def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) -> None:
     """Atomically replace a file with the concatenation of `parts`. If writing them fails, the old file is unchanged."""
-    with disk_errors(path, "write"):
-        # Every write has its own name, because the thread of a cancelled write keeps running beside the next one.
-        temporary = path.with_name(f"{path.name}.{next(_WRITES)}.new")
-        try:
-            _write_and_sync(temporary, parts, mode)
-            rename_path(temporary, path)
-        finally:
-            remove_file(temporary, missing_ok=True)  # does nothing after the rename
-        sync_path(path.parent)
-
-
-def _write_and_sync(path: Path, parts: "Iterable[Buffer]", mode: int) -> None:
-    with os.fdopen(open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
-        unsynced_bytes = 0
-        for part in parts:
-            if _is_long_run_of_zeros(part):  # such as the outer optimizer's initial state, which becomes a hole
-                end = file.seek(len(part), os.SEEK_CUR)
-                file.truncate(end)
-                continue
-
-            file.write(part)
-            unsynced_bytes += len(part)
-            if unsynced_bytes >= _SYNC_EVERY_BYTES:
-                file.flush()
-                os.fsync(file.fileno())
-                unsynced_bytes = 0
-        file.flush()
-        os.fsync(file.fileno())
-
-
-def _is_long_run_of_zeros(part: "Buffer") -> bool:
-    # The first few bytes rule out most parts, before the expensive comparison.
-    return len(part) >= _MIN_HOLE_BYTES and not any(part[:64]) and bytes(part) == bytes(len(part))
+    with disk_errors(path, "write"), closing(StagedFile(path, mode)) as file:
+        file.write(parts)
+        file.sync()
+        file.rename(path)
 
 
 def move_file(source: Path, path: Path) -> None:

@@ -1,6 +1,7 @@
 """Implements `Store` in memory, for simulations and for programs that keep no state. `store.py` documents it."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -8,6 +9,7 @@ from swarm.chain.run import KEPT_ROUNDS
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.evidence_folder import check_evidence_name, evidence_to_evict
+from swarm.storage.staged_results import ResultsInMemory, StagedResults
 from swarm.storage.store import KEPT_SNAPSHOTS, is_pinned, oldest_kept, pinned_ranges
 from swarm.vector.grid import Buffer, Readable
 
@@ -81,6 +83,9 @@ class MemoryStore:
         for saved_round, saved_digest in list(self._results):
             if saved_round < oldest and not any(saved_round in rounds[1:] for rounds in pinned_ranges(self)):
                 del self._results[saved_round, saved_digest]
+
+    def stage_results(self, round_number: int) -> StagedResults:
+        return ResultsInMemory(partial(self.save_results, round_number))
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         data = self._results.get((round_number, digest))

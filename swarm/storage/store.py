@@ -31,6 +31,7 @@ import re
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -55,6 +56,7 @@ from swarm.storage.disk import (
 )
 from swarm.storage.evidence_folder import EvidenceFolder
 from swarm.storage.optimizer_files import RECENT_STEPS_FILE, SHARDS_FOLDER, STATE_FILE
+from swarm.storage.staged_results import ResultsInFile, StagedResults
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
 from swarm.vector.grid import Buffer, DType, Readable, bytes_of
 
@@ -153,6 +155,10 @@ class Store(Protocol):
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         """Save the encoded results of the value with this digest, and remove results that are too old."""
+        ...
+
+    def stage_results(self, round_number: int) -> StagedResults:
+        """Begin to save the results of a value whose digest is not known yet."""
         ...
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
@@ -388,10 +394,15 @@ class DiskStore:
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         await write_file(self._results_path(round_number, digest), results)
-        if not self._archive:
-            await asyncio.to_thread(self._remove_old_results, round_number)  # removing gigabytes takes a while too
+        await asyncio.to_thread(self._remove_old_results, round_number)  # removing gigabytes takes a while too
+
+    def stage_results(self, round_number: int) -> StagedResults:
+        path_of = partial(self._results_path, round_number)
+        return ResultsInFile(path_of, on_saved=partial(self._remove_old_results, round_number))
 
     def _remove_old_results(self, round_number: int) -> None:
+        if self._archive:
+            return
         # Names begin with the zero-padded round, so they compare like rounds.
         oldest_name = _round_name(oldest_kept(round_number, self.kept_rounds, self.snapshots()))
         # Results far in the future belong to a chain that this peer has abandoned.
@@ -601,7 +612,7 @@ def _list_rounds(folder: Path) -> Sequence[int]:
     with disk_errors(folder):
         if not folder.exists():
             return []
-        prefixes = [path.name.partition("-")[0] for path in folder.iterdir()]
+        prefixes = [path.name.partition("-")[0] for path in folder.iterdir() if path.suffix != ".new"]
     return sorted({int(prefix) for prefix in prefixes if prefix.isdecimal()}, reverse=True)
 
 

@@ -187,6 +187,17 @@ VECTORISED static uint32_t checksum(const float *restrict values, size elements)
     return sum;
 }
 
+VECTORISED static uint32_t checksum_of_halves(const uint16_t *restrict halves, size elements)
+{
+    uint32_t sum = 0;
+    for (size start = 0, count; (count = least(PAGE / STREAMS, elements - start)) > 0; start += count) {
+        prefetch(halves + start, count * (size)sizeof(uint16_t));
+        for (size i = 0; i < count; i++)
+            sum += halves[start + i];
+    }
+    return sum;
+}
+
 VECTORISED static float squared_norm(const float *restrict values, size elements)
 {
     float lanes[LANES] = {0}, sum = 0.0f;
@@ -496,6 +507,23 @@ static PyObject *call_sum(PyObject *args, int is_checksum)
 
 static PyObject *call_checksum(PyObject *Py_UNUSED(module), PyObject *args) { return call_sum(args, 1); }
 
+static PyObject *call_checksum_of_halves(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 1};
+    uint32_t sum = 0;
+    if (!PyArg_ParseTuple(args, "y*", &a.views[0]))
+        return NULL;
+    const size elements = a.views[0].len / (size)sizeof(uint16_t);
+    const int fits = holds(&a, 0, elements, sizeof(uint16_t));
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        sum = checksum_of_halves(a.views[0].buf, elements);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return fits ? PyLong_FromUnsignedLong(sum) : NULL;
+}
+
 static PyObject *call_squared_norm(PyObject *Py_UNUSED(module), PyObject *args) { return call_sum(args, 0); }
 
 static PyObject *call_decode(PyObject *args, int adds)
@@ -639,6 +667,7 @@ static PyMethodDef METHODS[] = {
     {"squares", call_squares, METH_VARARGS, "squares(codes_N, block, bits_K) -> the sum of the squared values"},
     {"inner_product", call_inner_product, METH_VARARGS, "inner_product(codes_N, block, bits_K, values_N) -> float"},
     {"checksum", call_checksum, METH_VARARGS, "checksum(values_N) -> the sum of their bits, modulo 2**32"},
+    {"checksum_of_halves", call_checksum_of_halves, METH_VARARGS, "checksum_of_halves(bits_N) -> their sum, modulo 2**32"},
     {"squared_norm", call_squared_norm, METH_VARARGS, "squared_norm(values_N) -> the sum of their squares"},
     {"round_randomly", call_round_randomly, METH_VARARGS,
      "round_randomly(values_N, block, steps_K, limit, noise_N, codes_N, lost_N)"},

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
+from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import (
     MAX_MAGNITUDE,
@@ -145,9 +146,14 @@ class BlockCodec(Codec):
         return kernels.accumulate(codes_N, self._block, bits_K, weight, sum_N)
 
     def inner_product(self, data: Buffer, values_N: Vector) -> float:
-        """Return the inner product of already checked bytes with some values, without decoding them first."""
         bits_K, codes_N = self._split(data, values_N.size)
         return kernels.inner_product(codes_N, self._block, bits_K, values_N)
+
+    def squares_and_sample(self, data: Buffer, elements: int, stride: int) -> tuple[float, Vector]:
+        bits_K, codes_N = self._split(data, elements)
+        sampled_blocks = np.arange(0, elements, stride) // self._block
+        sample = codes_N[::stride] * from_bfloat16(bits_K[sampled_blocks])
+        return kernels.squares(codes_N, self._block, bits_K), sample
 
     def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
         bits_K, codes_N = self._split(data, sum_N.size)

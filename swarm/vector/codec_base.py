@@ -10,7 +10,8 @@ from typing import Literal
 import numpy as np
 
 from swarm.vector.codec_names import CodecName
-from swarm.vector.grid import Buffer, Vector
+from swarm.vector.grid import Buffer, Vector, sum_of_squares
+from swarm.vector.threads import scratch
 
 Encoded = bytes | memoryview
 """The result of `encode`. It owns its memory, which is never written again, so it may be kept and sent at any time."""
@@ -92,6 +93,22 @@ class Codec(ABC):
         if not is_checked:
             self.check(data, elements)
         self._accumulate(data, weight, sum_N, is_first)
+
+    # --- measuring already checked bytes, which a codec may be able to do without decoding them -----------------------
+
+    def inner_product(self, data: Buffer, values_N: Vector) -> float:
+        """Return the inner product of the encoded values with others, which must not be in the scratch buffer."""
+        return float(np.dot(self._decode_to_scratch(data, values_N.size), values_N))
+
+    def squares_and_sample(self, data: Buffer, elements: int, stride: int) -> tuple[float, Vector]:
+        """Return the sum of the encoded values' squares, and every `stride`-th value."""
+        values_N = self._decode_to_scratch(data, elements)
+        return sum_of_squares(values_N), values_N[::stride].copy()
+
+    def _decode_to_scratch(self, data: Buffer, elements: int) -> Vector:
+        values_N = scratch(elements)
+        self.decode_into(data, values_N, is_checked=True)
+        return values_N
 
     @abstractmethod
     def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:

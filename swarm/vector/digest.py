@@ -102,7 +102,7 @@ def state_digest(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> 
 def checksum(values_N: StateVector) -> int:
     """Return the sum of the values' bit patterns modulo 2**32, as an outer step does for the vectors that it writes."""
     if values_N.dtype == BFLOAT16:
-        return int(values_N.sum(dtype=np.uint32))
+        return kernels.checksum_of_halves(values_N)
     return kernels.checksum(values_N)
 
 

@@ -17,7 +17,7 @@ else:
     try:
         from swarm.vector import _kernels as _implementation
 
-        _ = _implementation.inner_product  # a module that was compiled from older sources may lack this
+        _ = _implementation.checksum_of_halves  # a module that was compiled from older sources may lack this
     except (ImportError, AttributeError):
         from swarm.vector.fallback import kernels as _implementation
 

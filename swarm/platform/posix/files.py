@@ -5,6 +5,7 @@ import os
 import shutil
 import stat
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from swarm.text.escaping import shell_word
@@ -64,6 +65,21 @@ def start_writeback(descriptor: int) -> None:
     """Hint that a file will be synced soon, so that the system may start writing it to the disk."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def set_direct_io(descriptor: int, *, is_direct: bool) -> bool:
+    """Make writes bypass the page cache, or use it again. Return whether they now bypass it, which needs Linux.
+
+    The address, size and offset of a direct write must be multiples of the disk's block size.
+    """
+    direct_flag = getattr(os, "O_DIRECT", 0)
+    other_flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & ~direct_flag
+    if is_direct and direct_flag:
+        with suppress(OSError):  # some file systems have no direct I/O
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, other_flags | direct_flag)
+            return True
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, other_flags)
+    return False
 
 
 def sync_path(path: Path) -> None:

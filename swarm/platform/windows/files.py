@@ -144,6 +144,11 @@ def start_writeback(descriptor: int) -> None:
     """Windows takes no such hint."""
 
 
+def set_direct_io(descriptor: int, *, is_direct: bool) -> bool:
+    """Windows cannot bypass its cache for a file that is open already."""
+    return False
+
+
 def sync_path(path: Path) -> None:
     """Only a writable file can be synced. In place of syncing a folder, `rename_path` writes through to the disk."""
     if path.is_dir():

@@ -324,8 +324,16 @@ async def save_results(ctx: Context, candidate: Candidate) -> None:
     if ctx.is_voter:
         await ctx.replica.checkpoints.prepare_to_vote(ctx.head)
     if not candidate.value.keeps_base and candidate.digest not in ctx.open_round.saved_values:
-        await keep_results(ctx.replica.store, candidate.value.round, candidate.digest, candidate.results)
+        await _keep_results(ctx, candidate)
     ctx.open_round.note_saved(candidate.digest, candidate.encoded)
+
+
+async def _keep_results(ctx: Context, candidate: Candidate) -> None:
+    """Save the results of a value. If they are those of this peer's all-reduce, they have been written already."""
+    writer = ctx.aggregator.results_writer
+    if writer is not None and await writer.save_as(candidate.digest, candidate.value.chunk_digests):
+        return
+    await keep_results(ctx.replica.store, candidate.value.round, candidate.digest, candidate.results)
 
 
 async def endorse(
@@ -400,7 +408,7 @@ async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holde
         with suppress(ProtocolError):
             await ctx.means.check(candidate.encoded, candidate.results)
         if not candidate.value.keeps_base:
-            await keep_results(ctx.replica.store, candidate.value.round, candidate.digest, candidate.results)
+            await _keep_results(ctx, candidate)
 
     await ctx.verifier.check_before_adopting(decided)
     if ctx.replica.is_halted:

@@ -20,6 +20,7 @@ from swarm.reduce.kept_inputs import KeptInputs
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.recomputation import Recomputation
 from swarm.reduce.reduction import PlainSums, Reduction
+from swarm.reduce.results_writer import ResultsWriter
 from swarm.reduce.secure.peer_state import SecurePeerState
 from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import Offer
@@ -51,6 +52,8 @@ class Aggregator:
         self._deadlines = deadlines
         self.reduction: Reduction | None = None
         """The reduction of the latest attempt that had a roster. It serves other peers until the next one begins."""
+        self.results_writer: ResultsWriter | None = None
+        """Writes that reduction's results to the disk, until the round ends."""
         self.masks = SecurePeerState(replica.store, replica.archive)
         """This peer's secrets for secure sums."""
         self.spot_checks: SpotChecker | None = None
@@ -89,9 +92,19 @@ class Aggregator:
     def serve_reduction(self, reduction: Reduction) -> None:
         """Make a new reduction the one that serves other peers. Call `end_reduction` first."""
         self.reduction = reduction
+        store = self._replica.store
+        if not store.deferred.is_active:
+            staged = store.stage_results(reduction.roster.round)
+            self.results_writer = ResultsWriter(staged, reduction.results, self._replica.run.grid.chunks)
+
+    def _end_writing(self) -> None:
+        if self.results_writer is not None:
+            self.results_writer.close()
+        self.results_writer = None
 
     def end_reduction(self) -> None:
         """End the last reduction: let the deadlines learn from it, stop serving other peers, and free its memory."""
+        self._end_writing()
         if self.reduction is None:
             return
         sample_s = self.reduction.arrivals.deadline_sample_s
@@ -120,6 +133,7 @@ class Aggregator:
         A committed one stays open for slower peers, and so that the deadlines can learn from their late parts.
         """
         self._scheme.learn_from_record(self._summing_peer)
+        self._end_writing()
         if self.reduction is None:
             return
         roster = self.reduction.roster

@@ -19,7 +19,7 @@ import numpy.typing as npt
 import torch
 
 from swarm.vector.fallback.few_bits import from_bfloat16
-from swarm.vector.grid import MIN_SCALE_BITS, Codes, ScaleBits, Vector
+from swarm.vector.grid import MIN_SCALE_BITS, Codes, ScaleBits, StateVector, Vector
 
 _Bytes = npt.NDArray[np.uint8]
 _Uint16Vector = npt.NDArray[np.uint16]
@@ -168,6 +168,11 @@ def squared_norm(values_N: Vector) -> float:
 def checksum(values_N: Vector) -> int:
     """Return the sum of the values' bit patterns as unsigned integers, modulo 2**32."""
     return int(np.add.reduce(values_N.view(np.uint32), dtype=np.uint32))
+
+
+def checksum_of_halves(bits_N: StateVector) -> int:
+    """Return the sum of the bit patterns of bfloat16 values, modulo 2**32."""
+    return int(np.add.reduce(bits_N, dtype=np.uint32))
 
 
 def round_randomly(

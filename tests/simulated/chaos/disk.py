@@ -8,12 +8,14 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import msgspec
 
 from swarm.round.votes.acceptor import AcceptorState
 from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.staged_results import ResultsInMemory, StagedResults
 from swarm.vector.grid import Readable
 from tests.simulated.chaos.strict_chunk_stores import StrictStores
 
@@ -125,6 +127,9 @@ class Mount:
         self._disk.results[digest] = tuple(results)
         await self._disk.files.save_results(round_number, digest, results)
         self._end_write()
+
+    def stage_results(self, round_number: int) -> StagedResults:
+        return ResultsInMemory(partial(self.save_results, round_number))
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         return self._disk.files.load_result(round_number, digest, offset, length)

@@ -334,7 +334,7 @@ class KillSwitch:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, allowed_operations: int) -> None:
         self._remaining = allowed_operations
         self.has_killed = False
-        for owner, name in ((os, "open"), (os, "fsync"), (os, "fdopen"), (Path, "rename"), (Path, "unlink")):
+        for owner, name in ((os, "open"), (os, "fsync"), (os, "pwrite"), (Path, "rename"), (Path, "unlink")):
             monkeypatch.setattr(owner, name, self._guard(getattr(owner, name)))
 
     def _guard(self, operation: Callable[..., object]) -> Callable[..., object]:

@@ -143,7 +143,7 @@ def test_a_device_without_space_is_a_state_error(tmp_path: Path, monkeypatch: py
     """/dev/full can be opened but refuses every byte, as a full disk does."""
     store = DiskStore(tmp_path)
     # Fix the counter in the name of the next temporary file, and point that name at the device.
-    monkeypatch.setattr("swarm.storage.disk._WRITES", iter([7]))
+    monkeypatch.setattr("swarm.storage.staged_file._WRITES", iter([7]))
     (tmp_path / "acceptor.7.new").symlink_to("/dev/full")
 
     with pytest.raises(StateError, match="No space left"):
@@ -320,7 +320,7 @@ def test_results_of_an_abandoned_chain_are_removed(tmp_path: Path) -> None:
 
 def test_zeros_of_a_snapshot_take_no_disk_space(tmp_path: Path) -> None:
     store = DiskStore(tmp_path)
-    base_N = np.zeros(2**21, np.float32)
+    base_N = np.zeros(2**22, np.float32)
     base_N[2**20 - 1] = -0.0  # equals zero, but must be stored
 
     asyncio.run(store.save_snapshot(0, (base_N, np.zeros_like(base_N))))
