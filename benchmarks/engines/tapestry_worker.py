@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from benchmarks.engines.tapestry_peer import Introduction, PeerSetup, bench_charter, connect_peers, with_verified_means
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
+from peers.founding.masking_groups import with_wide_ranges
 from peers.founding.presets import FROM_SCRATCH_OUTER
 from swarm import events
 from swarm.chain.run import Run
@@ -237,6 +238,9 @@ class VerifiedWorker(StoredWorker):
         charter = replace(charter, outer=FROM_SCRATCH_OUTER, governance=replace(charter.governance, ordered_log=True))
         if isinstance(charter.aggregation, Mean):
             charter = replace(charter, weights=replace(charter.weights, policy="tokens"))
+        elif charter.masks_in_groups:
+            charter = replace(charter, aggregation=replace(charter.aggregation, across_regions=True))
+            charter = with_wide_ranges(charter, charter.training.inner_steps)
         return with_needs(with_verified_means(charter))
 
 

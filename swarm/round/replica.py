@@ -253,6 +253,7 @@ class Replica:
             recomputed = await self.compute(run, successor.results, successor.effective_peers, successor.step_settings)
             successor = replace(successor, vectors=recomputed.vectors)
         self.move_head(head_after(self.run, self.head, successor, decided))
+        self.archive.head_record = (decided.value.round, decided.record)
         self.step_cpu_s = successor.step_cpu_s
 
     def move_head(self, head: Head) -> None:
@@ -260,6 +261,7 @@ class Replica:
         self.release_successor()
         self.head.release()
         self.head = head
+        self.archive.head_record = None
         self.halting.enter_term(head.voter_set.term)
         # Records may have put the pending restart in force. If it stayed due, a run that ends here would seem to go on.
         if self.pending_term <= head.voter_set.term:

@@ -145,7 +145,7 @@ class MemoryStore:
         return ()
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
-        self._residual = b"".join(parts)
+        self._residual = b"".join(bytes(part) for part in parts)
 
     def load_residual(self, offset: int, length: int) -> bytes | None:
         return None if self._residual is None else self._residual[offset : offset + length]

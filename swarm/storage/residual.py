@@ -145,7 +145,10 @@ class Residual:
     # --- the saved file -----------------------------------------------------------------------------------------------
 
     def parts(self, round_number: int, tokens: int) -> Iterator[Buffer]:
-        """Return the bytes of the file for the residual as it is now. They may be consumed later, in any thread."""
+        """Return the bytes of the file for the residual as it is now. They may be consumed later, in any thread.
+
+        Each part is valid only until the next one is taken.
+        """
         # The pins are taken here, because the body of a generator would run only once it is consumed.
         snapshots = [self._pin(fragment) for fragment in range(self._fragments.count)]
         return _encode_file(self._fragments, snapshots, round_number, tokens)
@@ -176,7 +179,7 @@ def _encode_file(
         yield header
         for chunk in range(fragments.whole.chunks):
             fragment, chunk_in_fragment = fragments.locate(chunk)
-            part = bytes(snapshots[fragment].codes(chunk_in_fragment))  # a copy, which may outlive the pin
+            part = snapshots[fragment].codes(chunk_in_fragment)
             digest.update(part)
             yield part
         yield digest.digest()

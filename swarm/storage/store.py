@@ -229,7 +229,7 @@ class Store(Protocol):
         ...
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
-        """Replace the saved residual with the concatenation of these parts."""
+        """Replace the saved residual with the concatenation of these parts. Each is valid only until the next."""
         ...
 
     def load_residual(self, offset: int, length: int) -> bytes | None:

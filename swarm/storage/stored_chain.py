@@ -243,7 +243,9 @@ class Archive:
     def __init__(self, run: Run, store: Store) -> None:
         self._run = run
         self._store = store
-        self._decode_cached = lru_cache(1)(self._decode_record)  # a round asks for its predecessor a dozen times
+        self._decode_cached = lru_cache(2)(self._decode_record)
+        self.head_record: tuple[int, bytes] | None = None
+        """The round and record of the peer's head, if known, because the next round asks for them two dozen times."""
 
     def result(self, value: Value, digest: bytes, chunk: int) -> bytes | None:
         """Return one chunk's encoded result for a value with this digest, or None if it is missing or damaged."""
@@ -307,6 +309,8 @@ class Archive:
 
     def committed(self, round_number: int) -> Decided | None:
         """Return the decision of a round, or None if its record is not here. It was verified before it was saved."""
+        if self.head_record is not None and self.head_record[0] == round_number:
+            return self._decode_cached(self.head_record[1])
         data = self._store.load_record(round_number)
         return None if data is None else self._decode_cached(data)
 

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from swarm import events
 from swarm.chain.voter_set import sample_peers
-from swarm.clock import WallClock
+from swarm.clock import WallClock, monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -43,6 +43,9 @@ from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
 MAX_NOTARIES_PER_ROUND = 16
 """The number of peers that are shown each head. They are drawn anew in every round, so an owner cannot keep showing two
 different histories to two groups of peers."""
+MIN_INTERVAL_S = 2.0
+"""Rounds that end sooner than this after a head share the next one, which covers all their entries and frames. An
+exchange costs a third as much as the round of a small model."""
 CALL_LIMIT_S = 10.0
 _ASK_LIMIT_S = 3.0
 LAST_CALL_LIMIT_S = 0.4
@@ -100,7 +103,9 @@ class EvidenceExchange:
         while True:
             await self._is_due.wait()
             self._is_due.clear()
+            next_head_s = monotonic_s() + MIN_INTERVAL_S
             await self._show_all(caller, CALL_LIMIT_S)
+            await asyncio.sleep(max(0.0, next_head_s - monotonic_s()))
 
     async def finish(self, caller: Caller) -> None:
         """Sign and show one last head before this peer leaves."""

@@ -1,6 +1,7 @@
 """Result tables on the speed of the all-reduce. Each docstring is printed with its table, as `table.py` explains."""
 
 from pathlib import Path
+from statistics import mean, median
 from typing import Any
 
 import msgspec
@@ -13,6 +14,8 @@ _TARGET_SPEEDUP = 3.5
 _SECURE_RESULT = "allreduce/4x128-secure.json"
 _TARGET_SECURE_SPEEDUP = 2.5
 _TARGET_SECURE_MB = 57
+_TARGET_PEAK_BYTES = 16
+_TARGET_GRADIENT_SPEEDUP = 3
 _TARGET_LOOP_NS = 3
 """The most CPU time that a node's event loop should take per parameter and round."""
 _TARGET_COMPUTE_SHARES = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
@@ -97,7 +100,8 @@ def whole_round() -> Rows:
     """Four processes average 128 MB of float32 over loopback, so this table shows the cost in CPU time rather than
     bandwidth. The all-reduce includes forming the group, and only Tapestry also votes and takes an outer step. The
     *whole node* has what `found --member` switches on: a disk, a ledger, guards, outer momentum, verified means and one
-    tolerated fault. The *bare round* has none of these, and gloo does not even encrypt.
+    tolerated fault. Unlike in such a run, one round carries the whole vector, and no trainer scores the new model. The
+    *bare round* has none of these checks, and gloo does not even encrypt.
 
     The engines take turns round by round, and each repetition starts new processes and gives one ratio. The ratio also
     depends on the processor and the disk. Nodes run under `SCHED_BATCH`, which helps when processes share a core, while
@@ -148,18 +152,68 @@ def flower() -> Rows:
     yield Source("flower.json")
 
 
-@table("The effect of chunk size", "Measured")
-def chunk_sizes() -> Rows:
-    """Signatures and protocol work are paid per chunk, so the lead over hivemind is smaller with the small chunks of a
-    small model. Here the engines take turns on the same vectors. Chunks have 262,144 values, except in the last two
-    rows, which have 1,048,576 (as in the table above) and 2,097,152. `native loops` is Tapestry's arithmetic without
-    any protocol.
+@table("The floor of a round", "Measured")
+def floor() -> Rows:
+    """`native loops` does the [work of a whole node](../../explanations/architecture.md#what-a-round-costs) without any
+    protocol, and `disk` only its durable writes. The two can overlap, so the slower one is the floor for a plain round.
+    All engines take turns on the same vectors.
+
+    Signatures and protocol work are paid per chunk. Chunks have 1,048,576 values here and above, as `found` plans for
+    clusters. The small ones have 262,144 values, which PCs get for a model of this size so that many can own some.
     """
     run = read("floor.json")
     yield "engine", "seconds", "times hivemind"
     for engine, seconds in run["median_s"].items():
         yield engine, f"{seconds:.2f}", f"{run['times_hivemind'][engine]:.2f}"
     yield Source("floor.json")
+
+
+@table("A node's memory", "Measured")
+def node_memory() -> Rows:
+    """Four whole nodes average a model of 128 million parameters, and keep all vectors in memory. The figure is the
+    highest peak of any node beyond that of an idle one, and includes the base and the update that it shares with its
+    trainer. `found` writes four fragments for this model, except in mode `gradient`. With one fragment, a node holds
+    the old state beside the new one until the round is committed.
+    """
+    yield "codec", "fragments", "peak bytes a parameter", "idle node, MB"
+    runs = read("node-memory.json")["runs"]
+    for run in runs:
+        yield run["codec"], run["fragments"], f"{run['peak_bytes_per_parameter']:.1f}", f"{run['idle_bytes'] / 1e6:.0f}"
+    worst_bytes = max(run["peak_bytes_per_parameter"] for run in runs if run["fragments"] > 1)
+    verdict = format_verdict(worst_bytes <= _TARGET_PEAK_BYTES)
+    yield f"The target of {_TARGET_PEAK_BYTES} bytes with the fragments of `found` is {verdict}."
+    yield Source("node-memory.json")
+
+
+@table("A step in mode gradient", "Measured")
+def gradient_steps() -> Rows:
+    """Four loops train a GPT-2 of 0.8 million parameters on loopback, and average their gradients after each batch.
+    The times include that batch. Tapestry has the defaults of `found --mode gradient`, with a server, a disk and a
+    vote in every step. `hivemind.Optimizer` is tuned, and averages in float16. Its peers keep adding batches until
+    they learn that an epoch is due, so an epoch holds more tokens than a step does.
+    """
+    run = read("gradient-steps.json")
+    labels = {
+        "no averaging": "four loops without averaging",
+        "tapestry": "a step of Tapestry",
+        "hivemind": f"an epoch of hivemind, matchmaking of {run['matchmaking_s']:g} s",
+    }
+    yield "engine", "seconds", "with all four peers"
+    for engine, label in labels.items():
+        whole_share = mean(repetition[engine]["whole_share"] for repetition in run["runs"])
+        share_cell = "" if engine == "no averaging" else format_percent(whole_share, decimals=0)
+        yield label, f"{run['median_step_s'][engine]:.2f}", share_cell
+
+    ratios = tuple(run["ratios"])
+    ratio = Speedup(engine="hivemind", median=median(ratios), min=min(ratios), max=max(ratios), ratios=ratios)
+    verdict = format_verdict(ratio.median >= _TARGET_GRADIENT_SPEEDUP)
+    yield ratio.describe("Tapestry's step") + f" The target of {_TARGET_GRADIENT_SPEEDUP} is {verdict}."
+    trials = [
+        f"{trial['step_s']:.2f} s and {format_percent(trial['whole_share'], decimals=0)} at {trial['matchmaking_s']:g} s"
+        for trial in run["search"]
+    ]
+    yield f"The search for hivemind's matchmaking time gave {'; '.join(trials)}."
+    yield Source("gradient-steps.json")
 
 
 def _format_allreduce_row(file_label: str, result: Any) -> tuple[str, ...]:

@@ -172,6 +172,21 @@ def test_all_readers_agree(codec: Codec, elements: int) -> None:
 
 
 @FOR_EACH_CODEC
+@pytest.mark.parametrize(("elements", "stride"), [(1, 1), (256, 3), (70_001, 17)])
+def test_measuring_an_encoding_equals_measuring_its_values(codec: Codec, elements: int, stride: int) -> None:
+    data = codec.encode(gaussian(elements))
+    decoded = codec.decode(data, elements)
+    other = decoded + gaussian(elements, seed=1)
+
+    squares, sample = codec.squares_and_sample(data, elements, stride)
+    product = codec.inner_product(data, other)
+
+    assert sample.tobytes() == decoded[::stride].tobytes()
+    assert squares == pytest.approx(np.square(decoded, dtype=np.float64).sum(), rel=1e-4)
+    assert product == pytest.approx(np.dot(decoded.astype(np.float64), other), rel=1e-4)
+
+
+@FOR_EACH_CODEC
 @pytest.mark.parametrize("elements", [0, 1, 70_001, 262_145])
 def test_reported_error_is_the_value_minus_the_decoded_value(codec: Codec, elements: int) -> None:
     values = gaussian(elements)

@@ -285,6 +285,8 @@ def test_sums_count_each_value_once(loops: ModuleType, elements: int) -> None:
 
     assert loops.squared_norm(small_integers) == np.square(small_integers, dtype=np.float64).sum()
     assert loops.checksum(values) == sum(values.view(np.uint32).tolist()) % 2**32
+    halves = values.view(np.uint16)[1:]
+    assert loops.checksum_of_halves(halves) == sum(halves.tolist()) % 2**32
 
 
 @COMPILED_AND_PLAIN
