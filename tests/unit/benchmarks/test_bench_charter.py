@@ -1,6 +1,7 @@
 """The whole node of `tapestry bench allreduce` has the rules that `tapestry found --member` writes."""
 
 from pathlib import Path
+from typing import Literal
 
 import pytest
 import torch
@@ -10,16 +11,20 @@ from benchmarks.allreduce.run import SECURE_IN_GROUPS
 from benchmarks.engines.tapestry_peer import Introduction
 from benchmarks.engines.tapestry_worker import VerifiedWorker
 from benchmarks.workers.interface import Plan, Rendezvous, Site, WorkerContext
+from peers.founding.options import RunOptions
 from swarm.charter.manifest import SecureSum
 from swarm.identity.key import Identity
-from tests.charters import founded_charter
+from tests.charters import members_charter
 
 PEERS = 4
 
 
-@pytest.mark.parametrize(("kind", "codec"), [("plain", "int8"), ("secure", SECURE_IN_GROUPS)])
-def test_the_whole_node_has_founds_checks_and_outer_step(tmp_path: Path, kind: str, codec: str) -> None:
-    founded = founded_charter(kind, 32_000_000, countries=["DE"] * PEERS)
+@pytest.mark.parametrize(("aggregation_kind", "codec"), [("mean", "int8"), ("secure_sum", SECURE_IN_GROUPS)])
+def test_the_whole_node_has_founds_checks_and_outer_step(
+    tmp_path: Path, aggregation_kind: Literal["mean", "secure_sum"], codec: str
+) -> None:
+    options = RunOptions(name="run", config_json="{}", link_mbit=10_000, aggregation=aggregation_kind)
+    founded = members_charter(options, {f"member-{number}": "DE" for number in range(PEERS)}, 32_000_000)
     plan = Plan(sites=(Site(),) * PEERS, codec=codec, elements=founded.model.parameters)
     context = WorkerContext(plan=plan, rank=0, rendezvous=Rendezvous(tmp_path), vector=torch.zeros(0))
     keys = [Identity.generate().peer_id for _ in range(PEERS)]
