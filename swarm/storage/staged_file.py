@@ -28,6 +28,7 @@ BUFFER_BYTES = 4 * 1024 * 1024
 _SYNC_EVERY_BYTES = 32 * 1024 * 1024
 """A large file in the page cache is synced whenever this many bytes have been written. Saving a Paxos vote has to wait
 for all data that is not synced yet, so there must never be much of it."""
+_LONG_COPY_BYTES = 256 * 1024
 _ZEROS = bytes(64 * 1024)
 _WRITES = count()
 """Numbers the temporary files of this process."""
@@ -64,7 +65,7 @@ class StagedFile:
                 while remaining:
                     piece = remaining[: BUFFER_BYTES - self._buffered_bytes]
                     remaining = remaining[len(piece) :]
-                    self._buffer[self._buffered_bytes : self._buffered_bytes + len(piece)] = piece
+                    _copy(piece, self._buffer[self._buffered_bytes : self._buffered_bytes + len(piece)])
                     self._buffered_bytes += len(piece)
                     if self._buffered_bytes == BUFFER_BYTES:
                         self._write_full_buffer(descriptor)
@@ -150,6 +151,16 @@ def _take_buffer() -> memoryview:
     with suppress(IndexError):  # testing for an empty list first would race with other threads
         return _spare_buffers.pop()
     return memoryview(map_private_pages(BUFFER_BYTES))
+
+
+def _copy(source: memoryview, target: memoryview) -> None:
+    if len(source) < _LONG_COPY_BYTES:
+        target[:] = source
+        return
+    # numpy releases the GIL. The source may be a mapped file, for whose disk all threads would otherwise have to wait.
+    import numpy as np  # a command that writes only small files does not need it
+
+    np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
 def _is_zeros(buffer: memoryview) -> bool:

@@ -208,11 +208,12 @@ def gradient_steps() -> Rows:
     ratio = Speedup(engine="hivemind", median=median(ratios), min=min(ratios), max=max(ratios), ratios=ratios)
     verdict = format_verdict(ratio.median >= _TARGET_GRADIENT_SPEEDUP)
     yield ratio.describe("Tapestry's step") + f" The target of {_TARGET_GRADIENT_SPEEDUP} is {verdict}."
-    trials = [
-        f"{trial['step_s']:.2f} s and {format_percent(trial['whole_share'], decimals=0)} at {trial['matchmaking_s']:g} s"
-        for trial in run["search"]
-    ]
-    yield f"The search for hivemind's matchmaking time gave {'; '.join(trials)}."
+    for trial in run["search"]:
+        whole_share = format_percent(trial["whole_share"], decimals=0)
+        yield (
+            f"In the search, a matchmaking time of {trial['matchmaking_s']:g} s gave epochs of "
+            f"{trial['step_s']:.2f} s, of which {whole_share} had all four peers."
+        )
     yield Source("gradient-steps.json")
 
 

@@ -62,6 +62,22 @@ def test_results_are_written_before_the_last_has_arrived(tmp_path: Path, monkeyp
     assert len(files_of(store)) == 1
 
 
+def test_saving_removes_old_results(tmp_path: Path) -> None:
+    store = DiskStore(tmp_path)
+    store.kept_rounds = 1
+
+    async def main() -> None:
+        await store.save_results(ROUND - 2, DIGEST, [b"old"])
+        writer, results = start_writer(store)
+        receive_all(results)
+        assert await writer.save_as(DIGEST, results.digests())
+        writer.close()
+
+    asyncio.run(main())
+
+    assert result_rounds(tmp_path) == [ROUND]
+
+
 def test_saving_waits_for_a_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = DiskStore(tmp_path)
     syncs = [threading.Event(), threading.Event()]  # those of the file and of its folder

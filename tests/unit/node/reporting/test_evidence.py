@@ -26,7 +26,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node.reporting.ledger_exchange import EvidenceExchange
+from swarm.node.reporting.ledger_exchange import MIN_INTERVAL_S, EvidenceExchange
 from swarm.sovereignty import heads, statements
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile
@@ -37,7 +37,7 @@ from swarm.sovereignty.notary import KEPT_HEADS, MAX_FORK_LINES, Notary
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import FrameReceipt, TreeHead
 from swarm.versioning.serialization import CURRENT_RELEASE
-from tests.async_tests import in_real_time
+from tests.async_tests import in_real_time, in_virtual_time
 from tests.legacy_charters import legacy_charter
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
@@ -179,6 +179,22 @@ async def test_notary_keeps_heads_of_a_growing_ledger_with_consistency_proofs(tm
         # Showing the last head has itself added entries.
         assert report.unwitnessed_entries > 0
         assert report.unwitnessed_entries == report.entries - sizes[-1]
+
+
+@in_virtual_time
+async def test_short_rounds_share_a_head_that_covers_all_their_entries(tmp_path: Path) -> None:
+    async with start_ada_and_bo(tmp_path) as (ada, bo):
+        exchange = asyncio.create_task(ada.evidence.run(ada.caller))
+        for round_number in range(1, 6):
+            ada.add_ledger_entries(5)
+            entries = ada.ledger.size
+            ada.evidence.round_ended(round_number, [BO.peer_id])
+            await asyncio.sleep(MIN_INTERVAL_S / 10)
+
+        await asyncio.sleep(2 * MIN_INTERVAL_S)
+        exchange.cancel()
+
+        assert bo.kept_sizes(ADA) == [5, entries]
 
 
 @in_real_time
