@@ -1,0 +1,1 @@
+"""The time from `tapestry join` to the first step, beside a bare script."""
