@@ -108,7 +108,8 @@ def time_starts(charter_file: Path, model: str, starts: Sequence[str]) -> dict[s
     samples: dict[str, Sample] = {}
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        server = RunningCommand("bootstrap", "--charter", charter_file, "--state", home / "server", *_LISTEN, "--json")
+        from_round_zero = ("--state", home / "server", "--anyway")
+        server = RunningCommand("bootstrap", "--charter", charter_file, *from_round_zero, *_LISTEN, "--json")
         stack.callback(kill_all_processes, server)
         invite = wait_for_bootstrap(server)["invite"]
 
