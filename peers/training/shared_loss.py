@@ -33,7 +33,7 @@ from swarm.errors import DataError
 from swarm.telemetry.scores import REPLAY_PREFIX
 
 _RUN_TEXT = "the run's text"
-# One corpus's sample may take about ten seconds on a home PC, because the first score delays the first step.
+# One corpus's sample may take about ten seconds on a home PC, because the first score delays the first update.
 _CPU_SAMPLE_FLOP = 0.5e12
 _GPU_SAMPLE_FLOP = 300e12
 _FORWARD_FLOP_PER_PARAMETER = 2

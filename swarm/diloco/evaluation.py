@@ -68,16 +68,26 @@ class Evaluations:
         self._fragments = fragments
         self._sender = MeasurementSender(self._send)
         self._scheduled: list[_Scheduled] = []
+        self._new: list[_Scheduled] = []
+        """The evaluations that have yet to score their first base."""
         self._seen_round = -1
 
-    def add(
-        self, evaluate: Evaluation, every_rounds: int | None, round_number: int, *, is_recorded: bool = False
-    ) -> None:
-        """Add an evaluation, and run it on the current base. One that was added before begins anew."""
+    def add(self, evaluate: Evaluation, every_rounds: int | None, *, is_recorded: bool = False) -> None:
+        """Add an evaluation, which `run_new` then runs for the first time. One that was added before begins anew."""
         self._scheduled = [each for each in self._scheduled if each.evaluate != evaluate]
-        scheduled = _Scheduled(evaluate, every_rounds, is_recorded, added_s=process_s())
-        self._run([scheduled], round_number)
-        self._scheduled.append(scheduled)
+        self._new = [each for each in self._new if each.evaluate != evaluate]
+        self._new.append(_Scheduled(evaluate, every_rounds, is_recorded, added_s=process_s()))
+
+    @property
+    def has_new(self) -> bool:
+        return bool(self._new)
+
+    def run_new(self, round_number: int) -> None:
+        """Run the evaluations that have just been added. One that raises an exception is not kept."""
+        while self._new:
+            scheduled = self._new.pop(0)
+            self._run([scheduled], round_number)
+            self._scheduled.append(scheduled)
 
     def on_rollback(self) -> None:
         """Make all evaluations due, because their last scores may be of a base that the run has abandoned."""

@@ -53,6 +53,7 @@ from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import (
     Account,
     Base,
+    Busy,
     Finish,
     FromNode,
     GoOn,
@@ -365,11 +366,24 @@ class SwarmOptimizer(torch.optim.Optimizer):
             return read_metrics(metrics, higher_is_better=higher_is_better) if self._ranks.is_first else ()
 
         self.add_evaluation(measure, every)
+        self._run_new_evaluations()
 
     def add_evaluation(self, evaluate: Evaluation, every: int | None = None, *, is_recorded: bool = False) -> None:
-        """Like `add_metrics`, for the built-in trainer, which also knows each score's data set and sample."""
-        if not self.is_finished:  # otherwise no node would take the scores
-            self._evaluations.add(evaluate, every, self.base_round, is_recorded=is_recorded)
+        """Like `add_metrics`, for the built-in trainer, which also knows each score's data set and sample.
+
+        The current base is scored after the next step, so that a new peer shows its loss and its speed first.
+        """
+        if self.is_finished:  # no node would take the scores
+            return
+        self._evaluations.add(evaluate, every, is_recorded=is_recorded)
+        # A loop that waits for its bases may have no memory for setting its own weights aside.
+        if self._training.waits:
+            self._run_new_evaluations()
+
+    def _run_new_evaluations(self) -> None:
+        """Give new evaluations their first base. This must precede the node's messages, which may replace that base."""
+        if self._evaluations.has_new:
+            self._evaluations.run_new(self.base_round)
             self._pace.exclude_wait()
 
     def _evaluate_if_due(self) -> None:
@@ -445,6 +459,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
             progress = self._pace.progress(self._round)
             if progress is not None:
                 self._link.send(progress)
+            if self._evaluations.has_new:
+                self._link.send(Busy("the trainer scores the Shared Base, to compare later ones with it"))
+        self._run_new_evaluations()
 
         while not self.is_finished:
             message = self._link.poll()
@@ -463,6 +480,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         Raises:
             NetworkError: The node process has ended.
         """
+        self._run_new_evaluations()
         message = self._link.wait(seconds)
         if message is not None:
             self._handle_between_steps(message)
@@ -479,6 +497,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             NetworkError: The node process has ended.
         """
         self._weight_checks.check_first_step()
+        self._run_new_evaluations()
         limit_s = self._pace.left_s() if self._is_update_awaited else None
         message = self._link.wait(limit_s)
         if message is not None:

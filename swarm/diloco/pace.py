@@ -82,7 +82,7 @@ class StepPace:
         self._training = training
         self._ranks = ranks
         self._timer = _StepTimer(now_s)
-        self._last_progress_report_s = now_s
+        self._last_progress_report_s = -math.inf  # The first step is always reported.
 
         # The work since the last update.
         self.steps = 0

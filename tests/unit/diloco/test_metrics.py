@@ -46,7 +46,8 @@ class VirtualTrainer:
             self.spend(cost_s)
             return list(read_metrics(metrics(), higher_is_better=False))
 
-        self.evaluations.add(evaluate, every, at)
+        self.evaluations.add(evaluate, every)
+        self.evaluations.run_new(at)
 
     def train(self, rounds: range, round_s: float = 10.0) -> None:
         for round_number in rounds:
@@ -107,7 +108,8 @@ def test_the_recorded_loss_takes_two_percent_of_the_time_but_never_lags_far(
         trainer.spend(cost_s)
         return [Measurement(name="loss", values=[1.0])]
 
-    trainer.evaluations.add(evaluate, None, 0, is_recorded=True)
+    trainer.evaluations.add(evaluate, None, is_recorded=True)
+    trainer.evaluations.run_new(0)
 
     trainer.train(range(1, 67))
     trainer.evaluations.run_for_last_record(67)
@@ -216,3 +218,34 @@ def test_a_loop_scores_bases_without_its_own_steps_and_keeps_those(
 
     scores = {message.round: message.pieces for message in node.received if isinstance(message, Measured)}
     assert scores == {0: (0.0,), 2: (2.0,), 3: (3.0,)}
+
+
+@pytest.mark.parametrize(
+    ("waits", "action", "expected"),
+    [(False, "step", ["step", "score"]), (False, "idle", ["score"]), (True, "step", ["score", "step"])],
+)
+def test_the_built_in_trainer_steps_first_if_it_may_and_still_scores_its_first_base(
+    model: nn.Module, node: FakeNode, waits: bool, action: str, expected: list[str]
+) -> None:
+    node.send_base(1, np.ones(node.elements))
+    optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), Training(inner_steps=100, waits=waits))
+    order: list[str] = []
+
+    def evaluate(model: nn.Module) -> list[Measurement]:
+        assert optimizer.base_round == 0
+        assert (flatten_weights(model) == 1).all()
+        order.append("score")
+        return []
+
+    optimizer.add_evaluation(evaluate, every=100)
+    node.store_base(2)
+    node.send(Base(2, keeps_steps=True))  # It waits for the trainer, and must not replace the first base too early.
+    if action == "idle":
+        optimizer.idle(0.0)
+    else:
+        model(torch.ones(4)).sum().backward()
+        order.append("step")
+        optimizer.step()
+
+    assert order == expected
+    assert optimizer.base_round == 1

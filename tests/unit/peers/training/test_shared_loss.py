@@ -47,7 +47,8 @@ class Trainer:
         self.sent.append(message)
 
     def add_evaluation(self, evaluate: Any, *, is_recorded: bool = False) -> None:
-        self.evaluations.add(evaluate, None, self.base_round, is_recorded=is_recorded)
+        self.evaluations.add(evaluate, None, is_recorded=is_recorded)
+        self.evaluations.run_new(self.base_round)
 
     def offer(self, **sequences: int) -> None:
         """Offer corpora of these sizes. The loss of the one named "main" is recorded."""
