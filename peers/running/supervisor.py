@@ -56,6 +56,8 @@ EXPORT_LIMIT_S = 3600.0
 _TICK_S = 0.2
 _SHARED_MACHINE_NICE = 10
 """The trainer's low priority on a machine that its owner also uses."""
+_START_AT_FULL_PRIORITY_S = 15.0
+"""The built-in trainer starts like any other program, because at a low priority its imports could take a minute."""
 _WRONG_USAGE = 2
 """The exit code of a node that has refused an option."""
 OUTPUT = "output.log"
@@ -342,6 +344,7 @@ class Peer:
                 writable=tuple(filter(None, (training.packed, training.cluster))),
                 withheld=() if training.command else KEY_VARIABLES,
                 nice=_SHARED_MACHINE_NICE if training.options.is_shared else 0,
+                nice_after_s=0.0 if training.command else _START_AT_FULL_PRIORITY_S,
             )
             self._output_fd = os.dup(output.fileno())
 

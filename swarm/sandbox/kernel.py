@@ -10,7 +10,6 @@ import struct
 import sys
 import threading
 from contextlib import suppress
-from pathlib import Path
 
 from swarm.platform.libc import LIBC, check_result, prctl
 
@@ -127,22 +126,24 @@ def hide_memory() -> None:
     prctl(_PR_SET_DUMPABLE, 0)
 
 
-def nice_session(nice: int) -> None:
-    """Lower the priority of this process's session, and leave its memory hidden. Raises OSError.
+def open_autogroup() -> int:
+    """Return a descriptor for `nice_session`, and leave this process's memory hidden. Raises OSError."""
+    prctl(_PR_SET_DUMPABLE, 1)  # While a process is hidden, its files in /proc belong to root.
+    try:
+        return os.open("/proc/self/autogroup", os.O_WRONLY)
+    finally:
+        hide_memory()
+
+
+def nice_session(autogroup_fd: int, nice: int) -> None:
+    """Lower the priority of this process's session. Raises OSError.
 
     Linux divides processor time among sessions first, so lowering the process's own priority is not enough.
     """
-    prctl(_PR_SET_DUMPABLE, 1)  # While a process is hidden, its files in /proc belong to root.
-    with suppress(OSError):
-        _write_autogroup(nice)
-    hide_memory()
-
-
-def _write_autogroup(nice: int) -> None:
-    """Set the session's priority. Linux allows that once in 0.1 s on the whole host, and trainers start together."""
+    # Linux allows this once in 0.1 s on the whole host, and trainers start together.
     for _ in range(_AUTOGROUP_ATTEMPTS):
         try:
-            Path("/proc/self/autogroup").write_text(str(nice), encoding="utf-8")
+            os.write(autogroup_fd, str(nice).encode())
         except BlockingIOError:
             threading.Event().wait(_AUTOGROUP_PAUSE_S)  # `swarm.clock` would load asyncio into the launcher
         else:

@@ -151,8 +151,9 @@ def _run_guard(spec: Spec, entered: Namespaces, missing: dict[str, str], lifelin
 
     # In the terminal's session, the program could slow down everything else there through /proc/self/autogroup.
     os.setsid()
-    if spec.nice:
-        _lower_priority(spec.nice)
+    autogroup_fd = _open_autogroup() if spec.nice else None
+    if spec.nice and not spec.nice_after_s:
+        _lower_priority(spec.nice, autogroup_fd)
 
     # The folders of the view in which other programs' unix sockets can still be reached.
     uncovered = _enter_view(spec, entered) if entered.has_view else ()
@@ -168,6 +169,8 @@ def _run_guard(spec: Spec, entered: Namespaces, missing: dict[str, str], lifelin
     for descriptor in (0, 1, 2, *spec.descriptors):
         os.close(descriptor)
     threading.Thread(target=_end_with_launcher, args=(lifeline,), daemon=True).start()
+    if spec.nice and spec.nice_after_s:
+        threading.Timer(spec.nice_after_s, _lower_priority, args=(spec.nice, autogroup_fd)).start()
     while True:
         pid, status = os.wait()  # As process 1, the guard also inherits and reaps the program's orphans.
         if pid == program_pid:
@@ -175,12 +178,21 @@ def _run_guard(spec: Spec, entered: Namespaces, missing: dict[str, str], lifelin
             os._exit(0)
 
 
-def _lower_priority(nice: int) -> None:
-    """Lower the priority of this process and of its session, as far as the host allows."""
+def _open_autogroup() -> int | None:
+    """Open the file with this session's priority, if the host has one. Inside the sandbox, it may be out of reach."""
     with suppress(OSError):
-        niceness = os.nice(nice)
-        if niceness and kernel.is_supported():
-            kernel.nice_session(nice)
+        if kernel.is_supported():
+            return kernel.open_autogroup()
+    return None
+
+
+def _lower_priority(nice: int, autogroup_fd: int | None) -> None:
+    """Lower the priority of all threads in the guard's process group and of its session, as far as the host allows."""
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PGRP, 0, os.nice(0) + nice)
+    if autogroup_fd is not None:
+        with suppress(OSError):
+            kernel.nice_session(autogroup_fd, nice)
 
 
 def _end_with_launcher(lifeline: int) -> None:

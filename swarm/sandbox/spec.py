@@ -43,6 +43,8 @@ class Spec(NamedTuple):
     file_fd: int = -1
     """The vectors that the program shares in a file, or -1 if there are none."""
     nice: int = 0
+    nice_after_s: float = 0.0
+    """How long the program keeps its parent's priority before `nice` lowers it."""
 
     @property
     def descriptors(self) -> tuple[int, ...]:

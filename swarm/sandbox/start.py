@@ -70,6 +70,7 @@ def start_sandboxed(
     withheld: Collection[str] = (),
     file_fd: int = -1,
     nice: int = 0,
+    nice_after_s: float = 0.0,
 ) -> subprocess.Popen[bytes]:
     """Start a command that can see its data, its programs and its scratch folder, and nothing else.
 
@@ -92,6 +93,7 @@ def start_sandboxed(
         withheld: The environment variables that it must not inherit.
         file_fd: The descriptor of the vectors that it shares in a file, or -1.
         nice: How much to lower its priority.
+        nice_after_s: When to lower it. A delay misses processes that have left its group, and is ignored on Windows.
     """
     spec = Spec(
         parent_pid=os.getpid(),
@@ -109,6 +111,7 @@ def start_sandboxed(
         has_driver=has_driver,
         file_fd=file_fd,
         nice=nice,
+        nice_after_s=nice_after_s,
     )
     environment = _build_environment(spec, scratch, withheld)
     if sys.platform == "win32":

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -95,7 +96,9 @@ def measure(folder: Path) -> dict[str, Any]:
         stack.callback(thread.join)
         stack.callback(peer.kill)
         _time_until_counted(peer)
-        nice = os.getpriority(os.PRIO_PROCESS, peer.child("peers.training.trainer"))
+        read_nice = partial(os.getpriority, os.PRIO_PROCESS, peer.child("peers.training.trainer"))
+        wait_for("the trainer's low priority", lambda: read_nice() > 0)
+        nice = read_nice()
         memory = _play(peer, game, CARD.memory_bytes // 2, 0)
         busy = _play(peer, game, 0, 60)
         starts = len(peer.events_of(events.NodeStarted))
