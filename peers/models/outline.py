@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
@@ -36,6 +37,17 @@ def weightless() -> Generator[None]:
         yield
     finally:
         nn.Module.register_parameter = register
+
+
+def fill_with_zeros(model: nn.Module) -> None:
+    """Give a model that was built under `weightless` parameters of zeros, on the CPU. Tied ones stay tied."""
+    zeros: dict[nn.Parameter, nn.Parameter] = {}
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            if parameter.is_meta:
+                if parameter not in zeros:
+                    zeros[parameter] = nn.Parameter(torch.zeros_like(parameter, device="cpu"), parameter.requires_grad)
+                setattr(module, name, zeros[parameter])
 
 
 class Outline:

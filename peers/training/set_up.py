@@ -29,6 +29,8 @@ from peers.machine.trainer_memory import TrainerSetup
 from peers.models.chat_scoring import first_answers
 from peers.models.files import await_files, await_frozen
 from peers.models.lora.frozen import map_adapted
+from peers.models.model import build_to_train
+from peers.models.outline import fill_with_zeros, weightless
 from peers.models.packing import PackedText, packed_among
 from peers.models.reading import Reading, read_as
 from peers.models.scoring import MAX_SCORED_BYTES
@@ -42,9 +44,9 @@ from peers.training.frozen_weights import FrozenWeights
 from peers.training.held_out import make_vote_scorer
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.parallel import start_devices
-from peers.training.step import model_for
 from swarm.charter import files
 from swarm.charter.manifest import Charter
+from swarm.corpora import mailbox
 from swarm.diloco.ranks import Ranks
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.heap import keep_freed_chunks
@@ -201,7 +203,10 @@ def _build_model(
 
     mode_selector = MemoryModeSelector(charter, setup, device, connection.ranks)
     connection.report_busy("the trainer builds the model")
-    model = model_for(charter.model.config_json, is_sharded=is_sharded, memory_mode=mode_selector.memory_mode)
+    with weightless():  # Random weights would take seconds to draw, and the Shared Base replaces them anyway.
+        model = build_to_train(charter.model.config_json)
+    if not is_sharded and mode_selector.memory_mode == "float32":  # The step allocates the other forms.
+        fill_with_zeros(model)
     return _BuiltModel(model=model, is_sharded=is_sharded, mode_selector=mode_selector)
 
 
@@ -236,7 +241,8 @@ def _find_model_files(
 
     is_fetched_by_node = charter.model.files_digest or (charter.data.corpora and not folder)
     if is_fetched_by_node:
-        connection.report_busy("the trainer waits for the model's files: they come from other peers")
+        if not mailbox.has_model_files(Path(config.scratch)):
+            connection.report_busy("the trainer waits for the model's files: they come from other peers")
         return str(connection.await_path(lambda node: await_files(node, Path(config.state), charter.model)))
     if config.provided and not config.adopted:
         # The folder belongs to one of the run's corpora, which the run may withdraw before the export.

@@ -21,8 +21,8 @@ from peers.models import progress, shard_writer
 from peers.models.checkpoint import adopt
 from peers.models.initial_state import IN_MEMORY, allocate_base_for, initial_state, initial_state_digest
 from peers.models.initial_state_file import create_initial_state_file
-from peers.models.model import PIECE_ELEMENTS, build
-from peers.models.outline import Outline, weightless
+from peers.models.model import PIECE_ELEMENTS, build, load_vector
+from peers.models.outline import Outline, fill_with_zeros, weightless
 from peers.models.weights import flatten_parameters, load_model, save_model
 from peers.tools.lineage.weights import is_base
 from swarm.charter.manifest import Nesterov, Reduce
@@ -223,3 +223,16 @@ def test_founding_export_adoption_and_verification_use_a_fraction_of_the_models_
     stored_N = read_initial_weights(tmp_path / "founded")
     assert stored_N is not None
     assert initial_state_digest(stored_N, OUTER, REDUCE) == state.state_digest
+
+
+@pytest.mark.parametrize("model_type", TINY_CONFIGS)
+def test_a_model_that_skips_its_random_weights_computes_the_same_with_a_base(model_type: str) -> None:
+    expected = build(tiny_config(model_type)).eval()
+    with weightless():
+        model = build(tiny_config(model_type)).eval()
+
+    fill_with_zeros(model)
+    load_vector(model, flatten_parameters(expected))
+
+    tokens_BL = torch.arange(8)[None]
+    assert torch.equal(model(tokens_BL).logits, expected(tokens_BL).logits)
