@@ -45,6 +45,10 @@ from swarm.sovereignty.worldwide import warn_of_worldwide_updates
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
 
+_CONVERSION_S = 3.0
+"""The least time for converting a cached model, most of which its process needs for importing torch."""
+_BITS_PER_WEIGHT = 32
+
 
 def start_preflight(options: PeerOptions, node: NodeConfig) -> PreflightProcess:
     """Start the process that examines the run and later becomes the node. Like a node, it cannot read the text."""
@@ -76,7 +80,7 @@ def ask_to_join(
         TapestryError: The peer cannot work here. Nothing of the model has been downloaded.
     """
     state = options.folder
-    with screen.console.status("looking for the run, and trying this machine's link"):
+    with screen.waiting("looking for the run, and trying this machine's link"):
         findings = preflight.found()
     founded_run = Run(files.read(state / CHARTER_NAME).charter)
     # Apply the amendments, since members may have closed the run to volunteers.
@@ -132,7 +136,7 @@ def ask_to_join(
         node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
 
     if charter.model.origin and options.adopt is None and not charter.run.predecessor.run_id:
-        _use_cached_weights(charter, findings.round, state, screen)
+        _use_cached_weights(options, charter, findings, screen)
     return node
 
 
@@ -144,15 +148,19 @@ def _with_link_speed(planned: PlannedPeer, findings: Findings, upload_limit_bps:
     return replace(planned, resources=replace(planned.resources, link_bps=min(known_rates_bps)))
 
 
-def _use_cached_weights(charter: Charter, current_round: int, state: Path, screen: Screen) -> None:
-    """Take the run's initial weights from this machine's Hugging Face cache, if they are there.
+def _use_cached_weights(options: PeerOptions, charter: Charter, findings: Findings, screen: Screen) -> None:
+    """Take the run's initial weights from this machine's Hugging Face cache, if they are there and worth converting.
 
     They spare a download only in a young run, in which peers still keep the results of all rounds since.
     """
-    if current_round <= Run(charter).kept_rounds:
-        write_initial_state_from_weights(
-            find_cached_snapshot(charter.model.origin), charter.model, state, screen.detail
-        )
+    weights = find_cached_snapshot(charter.model.origin)
+    if weights is None or findings.round > Run(charter).kept_rounds:
+        return
+    is_download_quicker = _BITS_PER_WEIGHT * charter.model.parameters < _CONVERSION_S * findings.down_bps
+    if is_download_quicker and options.monthly_gb is None:
+        return
+    with screen.waiting("taking the first weights from the Hugging Face cache"):
+        write_initial_state_from_weights(weights, charter.model, options.folder, screen.detail)
 
 
 def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:

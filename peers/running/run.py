@@ -232,7 +232,8 @@ class _Session:
         if adopted and has_weights(adopted):
             model = _look_up_model(self._node, self._training.hidden)
             if model:
-                write_initial_state_from_weights(adopted, model, self._state, self._screen.print)
+                with self._screen.waiting("taking the first weights"):
+                    write_initial_state_from_weights(adopted, model, self._state, self._screen.print)
 
     def _reselect_data(self) -> None:
         """Change the settings of the next peer, because data has been withdrawn."""

@@ -3,11 +3,13 @@
 A detailed screen also prints every message. A brief one prints only warnings that a volunteer can act on. Without a
 terminal it adds the steps of joining, the rounds, changes in the number of peers, and the totals once a minute.
 While the peer waits, the cause is shown in place of its activity (`WaitCauses`). Below that are the time of the open
-round and a bar for the whole run (`ProgressWatch`).
+round and a bar for the whole run (`ProgressWatch`). Without a terminal, a wait for the trainer is repeated with its
+duration (`WaitLog`).
 """
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from math import isfinite
 from pathlib import Path
 from typing import Self
@@ -29,6 +31,7 @@ from peers.running.messages import describe_event, how_to_stop, replace_own_id
 from peers.running.progress import ProgressWatch, RunState
 from peers.running.totals import Totals
 from peers.running.wait_causes import WaitCauses
+from peers.running.wait_log import WaitLog
 from peers.terminal.figures import format_count, format_size
 from peers.terminal.wrapping import print_line
 from swarm import events
@@ -178,6 +181,8 @@ class Screen:
         self._started: events.NodeStarted | None = None
         # The display is built anew for each refresh, because its times go on while no events come.
         self._live = Live(get_renderable=self._lines, console=console, refresh_per_second=4, transient=True)
+        self._wait_log = WaitLog(self.print)
+        self._displays = ExitStack()
 
     @property
     def how_to_sign(self) -> str:
@@ -186,10 +191,20 @@ class Screen:
     def __enter__(self) -> Self:
         if self.console.is_terminal:
             self._live.start()
+            self._displays.callback(self._live.stop)
+        else:
+            self._displays.enter_context(self._wait_log)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._live.stop()
+        self._displays.close()
+
+    @contextmanager
+    def waiting(self, text: str) -> Generator[None]:
+        """Show that a slow piece of work goes on, before the screen itself has been entered."""
+        with self.console.status(text) if self.console.is_terminal else self._wait_log:
+            self._wait_log.follow(text)
+            yield
 
     def print(self, text: str, style: str = "") -> None:
         """Print a line."""
@@ -244,6 +259,8 @@ class Screen:
         if text != self._status_line and should_log and not self.console.is_terminal:
             self.print(text)
         self._status_line = text
+        is_awaiting_step = self._first_step is not None or self._waits.is_trainer_held_up
+        self._wait_log.follow(text if is_awaiting_step else "")
 
     def see(self, stamped: events.Stamped) -> None:
         """Print an event's messages, and update the live display."""

@@ -42,6 +42,11 @@ class WaitCauses:
         """Whether the peer knows that no round can be committed, unless somebody comes back or steps in."""
         return bool(self._first_cause("halt", "members", "quorum"))
 
+    @property
+    def is_trainer_held_up(self) -> bool:
+        """Whether the trainer is busy with something other than steps, or lacks files."""
+        return bool(self._first_cause("files", "trainer"))
+
     def status_line(self, activity: str) -> str:
         """Return the causes of the current waits, or the activity if nothing holds it up."""
         if "halt" in self._causes:

@@ -41,7 +41,8 @@ def train(tokens: int) -> dict[str, Any]:
         invite = json.loads(node.stdout)["invite"]
         without_cache = ("env", f"HF_HUB_CACHE={Path('no-cache').absolute()}", *COMMAND)
         peers = [
-            Peer(Path("has-the-model"), invite, "--yes", subcommand="join"),
+            # Without a cap on its traffic, it would prefer the quick download on loopback to its cached model.
+            Peer(Path("has-the-model"), invite, "--yes", "--monthly-gb", 100_000, subcommand="join"),
             Peer(Path("has-nothing"), invite, "--yes", subcommand="join", command=without_cache),
         ]
         for peer in peers:
