@@ -13,6 +13,7 @@ from tests.paths import RESULTS
 from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
 
 _TARGET_SHARE_OF_BARE_LOOP = 0.97
+_MAX_START_RATIO = 1.5
 
 
 def _select_same_run_and_card(estimates: list[Any], reference: Any) -> list[Any]:
@@ -255,6 +256,45 @@ def two_commands() -> Rows:
     yield "final models", "equal" if run["models_are_equal"] else "different"
     yield "loss on other modules' documentation", f"{run['loss_before']:.3f} before, {run['loss_after']:.3f} after"
     yield Source(name)
+
+
+@table("From `join` to the first step", "Measured")
+def first_step() -> Rows:
+    """A volunteer with default settings joins a server on loopback, in turns with a bare script that loads the same
+    model from the disk and makes one step on a batch of the same size. The target is at most 1.5 times the script's
+    time. The seconds are medians, with their ranges. On the busy machine, another program computes on each core.
+
+    The first step is not the end of the start: the trainer then scores the Shared Base, which the script does not, so
+    the table also has the second step. After 15 seconds the trainer has a low priority, and then gets little of a busy
+    machine. The script computes on both cores, and the volunteer on one.
+    """
+    names = ("systems/first-step.json", "systems/first-step-busy.json", "systems/first-step-135m.json")
+    starts = {
+        "new": "empty state folder",
+        "again": "second start",
+        "cached": "model in the cache",
+        "adopted": "`--adopt MODEL`",
+    }
+
+    def format_seconds(row: Any) -> str:
+        least_s, most_s = row["spread"]["first_step_s"]
+        return f"{row['first_step_s']:.1f} ({least_s:.1f} to {most_s:.1f})"
+
+    yield "model", "machine", "start", "bare script, s", "first step, s", "ratio", "target", "second step, s"
+    for result in map(read, names):
+        bare = result["rows"].pop("bare")
+        for start, row in result["rows"].items():
+            yield (
+                result["model"].split("/")[-1],
+                "busy" if result["busy"] else "quiet",
+                starts[start],
+                format_seconds(bare),
+                format_seconds(row),
+                f"{row['ratio']:.2f}",
+                format_verdict(row["ratio"] <= _MAX_START_RATIO),
+                f"{row['second_step_s']:.1f}" if "second_step_s" in row else "",
+            )
+    yield from map(Source, names)
 
 
 @table("How soon the screens are true", "Measured")
