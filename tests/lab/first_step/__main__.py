@@ -6,7 +6,7 @@ have their default settings. The script finds the model on the disk, and the vol
     new       with an empty state folder and an empty Hugging Face cache, so it downloads the model from the server
     again     with the state folder that `new` has left
     cached    with an empty state folder, and the model in its Hugging Face cache
-    adopted   the same with `--adopt MODEL`, so that it must convert that model instead of downloading it
+    adopted   the same with `--adopt FOLDER`, so that it must convert that model instead of downloading it
 
 `new` is also followed to its next report of a step, because work that was merely put off would show there.
 """
@@ -103,8 +103,9 @@ def time_join(peer: Peer, began_at: float, *, reports: int) -> Sample:
     }
 
 
-def time_starts(charter_file: Path, model: str, starts: Sequence[str]) -> dict[str, Sample]:
+def time_starts(charter_file: Path, starts: Sequence[str]) -> dict[str, Sample]:
     """Start a server, and then a volunteer in each of these ways with one state folder. Return each start's figures."""
+    weights = find_cached_snapshot(files.read(charter_file).charter.model.origin)
     samples: dict[str, Sample] = {}
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -117,7 +118,7 @@ def time_starts(charter_file: Path, model: str, starts: Sequence[str]) -> dict[s
             command = [*_WITH_DEFAULTS, f"XDG_STATE_HOME={home}"]
             if start in ("new", "again"):
                 command.append(f"HF_HUB_CACHE={home / 'empty-cache'}")
-            options = ("--adopt", model) if start == "adopted" else ()
+            options = ("--adopt", weights) if start == "adopted" else ()
 
             began_at = time.time()
             peer = Peer(home / "peer", invite, *_LISTEN, *options, subcommand="join", command=[*command, *COMMAND])
@@ -139,7 +140,7 @@ def busy_processes(count: int) -> Generator[None]:
         yield
 
 
-def measure(charter_file: Path, model: str, text: Path, starts: Sequence[str], turns: int) -> dict[str, Any]:
+def measure(charter_file: Path, text: Path, starts: Sequence[str], turns: int) -> dict[str, Any]:
     """Let the script and the volunteer take turns, and return the medians with their ranges."""
     charter = files.read(charter_file).charter
     starts_by_folder = [[start for start in starts if start in ("new", "again")]]
@@ -149,7 +150,7 @@ def measure(charter_file: Path, model: str, text: Path, starts: Sequence[str], t
     for turn in range(1, turns + 1):
         figures: dict[str, Sample] = {"bare": {"first_step_s": time_bare_script(charter, text)}}
         for in_one_folder in starts_by_folder:
-            figures |= time_starts(charter_file, model, in_one_folder)
+            figures |= time_starts(charter_file, in_one_folder)
         for name, sample in figures.items():
             samples[name].append(sample)
             print_progress(f"turn {turn} of {turns}, {name}: {sample['first_step_s']:.1f} s")
@@ -176,7 +177,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         charter_file = found(options.model, options.text, Path(folder))
         with busy_processes(options.busy):
-            figures = measure(charter_file, options.model, options.text, ("new", *options.also), options.turns)
+            figures = measure(charter_file, options.text, ("new", *options.also), options.turns)
 
     settings = {"text": options.text.name, "model": options.model, "busy": options.busy, "turns": options.turns}
     print(to_json(settings | figures))

@@ -273,7 +273,7 @@ def first_step() -> Rows:
         "new": "empty state folder",
         "again": "second start",
         "cached": "model in the cache",
-        "adopted": "`--adopt MODEL`",
+        "adopted": "`--adopt FOLDER`",
     }
 
     def format_seconds(row: Any) -> str:
