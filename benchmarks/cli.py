@@ -220,7 +220,8 @@ def home(
     ] = None,
     secure: Annotated[bool, _consortium("Secure sums, which members in different countries need.", "--secure")] = False,
     rounds: Annotated[
-        int | None, _consortium("Simulate this many rounds, instead of --days. Default: 60.", min=2, max=10_000)
+        int | None,
+        _consortium("Rounds to simulate, instead of --days. Default: a job's life.", min=2, max=10_000),
     ] = None,
     tflops: Annotated[
         float | None, _consortium("A job's mean TFLOP/s. Default: 25,600; 64,000 for 235B.", min=1000, max=1e6)
@@ -228,13 +229,11 @@ def home(
     failure_share: Annotated[
         float, _consortium("Share of the rounds in which each member's node dies.", min=0, max=0.5)
     ] = 0.0,
-    job_hours: Annotated[
-        float, _consortium("A job's time limit, after which it is requeued.", min=0.5, max=1e4)
-    ] = 24.0,
+    job_hours: Annotated[float, _consortium("A job's time limit, after which it is requeued.", min=0.5, max=1e4)] = 4.0,
     queue_minutes: Annotated[float, _consortium("A requeued job's wait.", min=2, max=1e4)] = 10.0,
     folder_gb_per_s: Annotated[
-        float, _consortium("The rate at which a whole job reads and writes the shared folder.", min=0.1, max=1000)
-    ] = 10.0,
+        float, _consortium("The shared folder's rate, for all reads and writes together.", min=0.1, max=1000)
+    ] = 2.0,
     out: Annotated[
         Path | None, typer.Option(file_okay=False, help="Write home.json and the plot home.png into this folder.")
     ] = None,

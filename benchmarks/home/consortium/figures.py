@@ -1,15 +1,21 @@
 """Defines the result of `tapestry bench home --members`, and its targets, which are called *bars*.
 
-A *pass* is one round for each fragment of the model. Times are measured from the first committed round on.
+A *pass* is one round for each fragment of the model. Times are measured from the first job's first step on.
 """
+
+from typing import Literal
 
 import msgspec
 
-from benchmarks.home.consortium.job import Activity
 from benchmarks.home.consortium.setup import ConsortiumSetup
 from benchmarks.home.figures import Bar, Document
 
-_MIN_COMPUTE_SHARE = 0.95
+Activity = Literal[
+    "computing", "starting", "checkpointing", "loading", "exchanging", "waiting", "scoring", "leaving", "no_gateway"
+]
+"""What a running job does. `report.py` describes each."""
+MIN_PASSES = 3
+_MAX_TOKEN_COST = 0.05
 _MAX_REPEATED_SHARE = 0.10
 
 
@@ -28,17 +34,26 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 class ConsortiumDocument(Document, frozen=True, kw_only=True):
     """The result of a simulated consortium. In the inherited figures, each member counts as a PC.
 
-    `compute_share` is the share of the time in which GPUs compute, of the time in which their job runs. Even a
-    short simulation requeues a job, and so spends far more of its time on loading than a real run would. This share
-    therefore counts one load within each job's time limit instead, unless nodes fail.
+    `compute_share` is the share of their allocated time in which GPUs compute, whether or not those steps count.
+    `counted_share` is the share of their steps that count, as `steps.py` defines that. Here and in the tokens per GPU
+    hour, steps also count if they are still on their way into a round when the simulation ends (`open_share`).
     """
 
     consortium: ConsortiumSetup
     plan: Plan
+    tokens_per_gpu_hour: float | None
+    """The counted tokens for each hour in which a GPU is allocated to a job."""
+    tokens_per_gpu_hour_alone: float | None
+    """The same for the same jobs without Tapestry, which also start up and write checkpoints."""
+    token_cost: float | None
+    """The share of the latter that Tapestry costs."""
+    open_share: float | None
+    """The share of all steps that a gateway or a node still held at the end."""
+    passes: float
     job_time_shares: dict[Activity, float]
-    """The share of each activity in the time of running jobs, with all the loads that the simulation has had."""
+    """The share of each activity in the allocated time."""
     steps_per_pass: float | None
-    """The steps that the average running job makes in the time of a pass."""
+    """The steps that the average training job makes in the time of a pass."""
     mean_round_s: float | None
     median_reduce_s: float | None
     mean_contributors: float | None
@@ -69,10 +84,11 @@ def judge(figures: ConsortiumDocument, max_pass_steps: int) -> list[Bar]:
     ]
     # A node needs many minutes to restart with a large model, so the bars on time are for runs without failures.
     if not setup.failure_share:
-        compute_share = figures.compute_share
+        # Most of the cost arises when a job ends or starts, so a shorter simulation would flatter it.
+        is_long_enough = figures.passes >= MIN_PASSES and figures.requeues >= setup.members
+        cost = figures.token_cost if is_long_enough else None
         steps = figures.steps_per_pass
-        computes_enough = None if compute_share is None else compute_share >= _MIN_COMPUTE_SHARE
-        bars.append(Bar("compute_share", _MIN_COMPUTE_SHARE, met=computes_enough))
+        bars.append(Bar("token_cost", _MAX_TOKEN_COST, met=None if cost is None else cost <= _MAX_TOKEN_COST))
         bars.append(Bar("steps_per_pass", max_pass_steps, met=None if steps is None else steps <= max_pass_steps))
 
     repeated_share = figures.repeated_upload_share

@@ -4,9 +4,12 @@ It uses the links, disks and small vector of `benchmarks.home`. The other module
 
 setup.py      has the options, and the assumed hardware
 charters.py   plans the charter with the code of `tapestry found`
-member.py     runs a member's real engine, requeues its jobs, and lets its node fail
-gateway.py    models a gateway's timing
-job.py        models a job's timing, and accounts for its GPUs
+member.py     runs a member's real engine, and lets its node fail
+gateway.py    connects that engine to the real gateway
+job.py        runs jobs around the real `peers.cluster`, and accounts for their GPUs
+processes.py  lets the blocking code of gateways and jobs run in virtual time
+site.py       charges them the time that the assumed hardware would take
+steps.py      follows the jobs' steps into the committed rounds
 uploads.py    tells the needed bytes of updates from repeated ones
 patches.py    makes the simulation cheaper
 figures.py    defines the result and its targets, which `measure.py` computes
@@ -15,19 +18,27 @@ report.py     formats the result as a table
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
 from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.home.charters import identity
 from benchmarks.home.consortium import charters
-from benchmarks.home.consortium.figures import ConsortiumDocument
-from benchmarks.home.consortium.job import Activity
+from benchmarks.home.consortium.figures import MIN_PASSES, ConsortiumDocument
 from benchmarks.home.consortium.measure import FinishedConsortium
-from benchmarks.home.consortium.member import Consortium, Member
+from benchmarks.home.consortium.member import Consortium, Member, Work
 from benchmarks.home.consortium.patches import fewer_messages
-from benchmarks.home.consortium.setup import NODE_BYTES_PER_S, ConsortiumSetup, draw_links
+from benchmarks.home.consortium.setup import (
+    NODE_BYTES_PER_S,
+    ConsortiumSetup,
+    checkpoint_seconds,
+    draw_links,
+    warning_seconds,
+)
+from benchmarks.home.consortium.site import assumed_hardware
 from benchmarks.home.consortium.uploads import ConsortiumNetwork
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S
 from benchmarks.home.log import Log
@@ -37,16 +48,14 @@ from benchmarks.home.scale import CHUNKS_A_ROUND, Scale
 from benchmarks.memory_network.virtual_time import VirtualTimeLoop
 from benchmarks.seeded_masks import seeded_masks
 from swarm.charter.manifest import Charter
-from swarm.clock import monotonic_s, process_s, thread_cpu_s
+from swarm.clock import monotonic_s, process_cpu_s, process_s
 
 _PROGRESS_EVERY_S = 10.0
 """The real time between two lines of progress."""
 _POLL_EVERY_S = 1.0
 """The virtual time between two looks at the log."""
-_FIRST_REQUEUE_ROUNDS = 10
-"""The oldest job reaches its time limit after the steps of about this many rounds."""
 _STUCK_ROUNDS = 20
-"""A simulation gives up if no round commits for an hour, a wait in the queue, and the steps of this many rounds."""
+"""A simulation gives up if no round commits for a job's time limit, a wait in the queue, and this many rounds."""
 
 
 def play(
@@ -59,7 +68,7 @@ def play(
         on_event: Receives every member's events.
     """
     computer = fingerprint()
-    began_cpu_s = thread_cpu_s()
+    began_cpu_s = process_cpu_s()
     planned = charters.planned_charter(setup)
     step_s = charters.step_seconds(planned, setup)
     charter = replace(planned, model=replace(planned.model, config_json=""))  # no model is built from it
@@ -70,23 +79,27 @@ def play(
     network = ConsortiumNetwork(setup.seed, scale, links)
     world = World(network, Log(links), on_event, starts_with_state=True)
     round_s = max(charter.training.round_seconds, charter.training.round_steps * step_s)
-    first_requeue_s = scale.processing_time_s(scale.real.state_bytes) + _FIRST_REQUEUE_ROUNDS * round_s
-    consortium = Consortium(setup, step_s, first_requeue_s, network.uploads)
-    members = [Member(world, consortium, number) for number in range(setup.members)]
+    pass_s = charter.training.fragments * round_s
 
-    max_pause_s = HOUR_S + setup.queue_minutes * MINUTE_S + _STUCK_ROUNDS * round_s
+    max_pause_s = setup.job_hours * HOUR_S + setup.queue_minutes * MINUTE_S + _STUCK_ROUNDS * round_s
     with (
+        TemporaryDirectory(prefix="tapestry-consortium-") as folder,
+        assumed_hardware(setup, scale.element_factor),
         local_work(scale),
         coarse_chunks(network),
         fewer_messages(),
         seeded_masks(setup.seed),
         asyncio.Runner(loop_factory=VirtualTimeLoop) as runner,
     ):
-        job_seconds = runner.run(_run_members(members, world.log, setup, max_pause_s, notify))
+        # The oldest job still trains for a pass, so that it ends with as many unsent steps as any later one.
+        consortium = Consortium(setup, step_s, pass_s, network.uploads, Path(folder))
+        members = [Member(world, consortium, number) for number in range(setup.members)]
+        is_over = _end_condition(setup, members, charter.training.fragments)
+        work = runner.run(_run_members(members, world.log, is_over, max_pause_s, notify))
         end_s = runner.get_loop().time()
     world.log.errors += map(repr, network.errors)
-    finished = FinishedConsortium(charter, consortium, world, members, job_seconds, end_s)
-    return finished.result(computer, thread_cpu_s() - began_cpu_s)
+    finished = FinishedConsortium(charter, consortium, world, members, work, end_s)
+    return finished.result(computer, process_cpu_s() - began_cpu_s)
 
 
 def _make_scale(charter: Charter, setup: ConsortiumSetup) -> Scale:
@@ -101,23 +114,44 @@ def _make_scale(charter: Charter, setup: ConsortiumSetup) -> Scale:
     )
 
 
+def _end_condition(setup: ConsortiumSetup, members: Sequence[Member], fragments: int) -> Callable[[int], bool]:
+    """Return a function that says, given the number of rounds with updates, whether the simulation is over.
+
+    By default it lasts one *cycle*, from a job's start to the next one's, so that it has as many starts for each hour
+    of training as a long run. It goes on until it has three passes, and every member's second job trains.
+    """
+    cycle_s = setup.job_hours * HOUR_S - warning_seconds(setup) + checkpoint_seconds(setup)
+    cycle_s += setup.queue_minutes * MINUTE_S
+    began_s = math.inf
+
+    def is_over(rounds: int) -> bool:
+        nonlocal began_s
+        if setup.rounds is not None:
+            return rounds >= setup.rounds
+        if setup.days is not None:
+            return monotonic_s() >= setup.days * DAY_S
+
+        all_jobs = [member.jobs for member in members]
+        if all(jobs.has_begun.is_set() for jobs in all_jobs):
+            began_s = min(began_s, monotonic_s())
+        have_restarted = all(jobs.requeues > 1 or (jobs.requeues and jobs.has_stepped) for jobs in all_jobs)
+        return monotonic_s() >= began_s + cycle_s and rounds >= MIN_PASSES * fragments and have_restarted
+
+    return is_over
+
+
 async def _run_members(
-    members: Sequence[Member], log: Log, setup: ConsortiumSetup, max_pause_s: float, notify: ProgressLog
-) -> list[dict[Activity, float]]:
-    """Run all members to the end of the simulation, and return how their jobs spent the time since the first round."""
-    end_s = math.inf if setup.days is None else setup.days * DAY_S
-    last_round = setup.rounds or math.inf
+    members: Sequence[Member], log: Log, is_over: Callable[[int], bool], max_pause_s: float, notify: ProgressLog
+) -> list[Work]:
+    """Run all members to the end of the simulation, and return what their jobs have done."""
     rounds = 0
     head = 0
     advanced_s = 0.0
     reported_s = process_s()
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(member.live()) for member in members]
-        while rounds < last_round and monotonic_s() < min(end_s, advanced_s + max_pause_s):
+        while not is_over(rounds) and monotonic_s() < advanced_s + max_pause_s:
             await asyncio.sleep(_POLL_EVERY_S)
-            if rounds == 0:
-                for member in members:
-                    member.job_times.take()
             if log.head > head:
                 head = log.head
                 rounds_before = rounds
@@ -128,7 +162,7 @@ async def _run_members(
                 reported_s = process_s()
                 notify(f"hour {monotonic_s() / HOUR_S:.1f}: {rounds} rounds with updates")
 
-        job_seconds = [member.job_times.take() for member in members]
+        work = [member.take_work() for member in members]
         for task in tasks:
             task.cancel()
-    return job_seconds
+    return work

@@ -5,8 +5,7 @@ from typing import Any
 
 from rich.table import Table
 
-from benchmarks.home.consortium.figures import ConsortiumDocument
-from benchmarks.home.consortium.job import Activity
+from benchmarks.home.consortium.figures import Activity, ConsortiumDocument
 from benchmarks.home.report import VERDICTS
 from benchmarks.report import table
 
@@ -22,11 +21,15 @@ def _seconds(seconds: float) -> str:
 
 
 FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
-    "compute_share": ("time in which running jobs compute, at one load a job", _percent),
+    "tokens_per_gpu_hour": ("counted tokens per allocated GPU hour", lambda tokens: f"{tokens:,.0f}"),
+    "tokens_per_gpu_hour_alone": ("the same jobs without Tapestry", lambda tokens: f"{tokens:,.0f}"),
+    "token_cost": ("tokens that Tapestry costs", _percent),
+    "counted_share": ("trained tokens that count", _percent),
+    "open_share": ("trained tokens still on their way at the end, which count", _percent),
+    "passes": ("passes", lambda passes: f"{passes:.1f}"),
     "steps_per_pass": ("steps in a pass", lambda steps: f"{steps:,.0f}"),
     "repeated_upload_share": ("uploaded bytes that are repeated", _percent),
     "repeated_update_share": ("the same among the bytes of updates", _percent),
-    "counted_share": ("tokens that count", _percent),
     "rounds": ("rounds with updates", str),
     "mean_contributors": ("members that a round counts", str),
     "mean_round_s": ("time of a round", _seconds),
@@ -41,10 +44,13 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
 }
 """The title and the formatter of each field of the result."""
 STALLS: dict[Activity, str] = {
+    "starting": "starting up and reading their checkpoint",
+    "checkpointing": "writing checkpoints",
+    "loading": "loading the Shared Base and being checked",
+    "exchanging": "exchanging fragments",
     "waiting": "waiting for a round or the gateway",
-    "exchanging": "writing and reading fragments",
-    "loading": "loading the model",
-    "scoring": "scoring for votes",
+    "scoring": "scoring later bases",
+    "leaving": "handing their last steps over",
     "no_gateway": "without a gateway",
 }
 """The title of each activity in which a job does not compute."""
@@ -85,9 +91,11 @@ def _heading(document: ConsortiumDocument) -> list[str]:
 def _notes(document: ConsortiumDocument) -> list[str]:
     shares = document.job_time_shares
     notes = [f"{_percent(shares[name])} of the jobs' time: {title}" for name, title in STALLS.items() if shares[name]]
-    notes.insert(0, f"{_percent(shares['computing'])} of the jobs' time in this short simulation: computing")
+    notes.insert(0, f"{_percent(shares['computing'])} of the jobs' time: computing")
     notes += [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
     if document.consortium.failure_share:
-        notes.append("the bars on computing time and on steps are for runs without --failure-share")
+        notes.append("the bars on tokens and on steps are for runs without --failure-share")
+    elif any(bar.name == "token_cost" and bar.met is None for bar in document.bars):
+        notes.append("the cost in tokens needs three passes and a requeue of every job: leave out --rounds and --days")
     notes.append("the rates of nodes, gateways and folders are assumptions: no real cluster has run a gateway")
     return notes

@@ -20,11 +20,12 @@ MOE_PARAMETERS = 235 * 10**9
 """The model of this size is a mixture of experts, and all others are dense."""
 _MIN_PARAMETERS = 10**9
 _MAX_PARAMETERS = 5 * 10**11
-_DENSE_TFLOPS = 64 * 400.0
-_MOE_TFLOPS = 256 * 250.0
+_DENSE_GPU_TFLOPS = 400.0
+_MOE_GPU_TFLOPS = 250.0
+_DENSE_TFLOPS = 64 * _DENSE_GPU_TFLOPS
+_MOE_TFLOPS = 256 * _MOE_GPU_TFLOPS
 _USUAL_LINK_MBIT = 10_000.0
 _MIN_LINK_MBIT = 100
-_USUAL_ROUNDS = 60
 _FAILURE_BLOCK_ROUNDS = 4
 
 _SPEED_FACTORS = (0.8, 1.2)
@@ -32,9 +33,23 @@ _LINK_FACTORS = (0.6, 1.4)
 """The members' speeds and links are spread evenly between these multiples of what the founder has stated."""
 
 GATEWAY_BYTES_PER_S = 1e9
-"""The rate at which a gateway's single thread turns a job's weights into an update, or a base into files for it."""
+"""The rate at which a gateway's single thread turns a job's weights into an update, or a base into files for it.
+
+The forward pass with which it checks a new job goes through the model at this rate too.
+"""
 COPY_BYTES_PER_S = 100e9
 """The rate at which all ranks of a job together copy weights to their hosts' memory: 1.6 GB/s for each of 64."""
+ORDER_S = 0.05
+"""The time for which any order stops the job beside its copies, for its collectives and small files."""
+FORWARD_STEPS = 1 / 3
+"""Each score, such as that of held-out text, is one batch's forward pass, which takes this share of a step."""
+START_UP_S = 120.0
+"""The time from a job's allocation until it begins to read its checkpoint."""
+CHECKPOINT_EVERY_S = 3600.0
+_CHECKPOINT_BYTES_PER_PARAMETER = 12
+"""The weights and AdamW's two moments, in float32."""
+_WARNING_CHECKPOINTS = 1.5
+_WARNING_MARGIN_S = 120.0
 NODE_BYTES_PER_S = 2e9
 """The rate of a node's disk and of its outer step. The latter is 12 ns of CPU time a parameter on the busy cores."""
 _BUSY_CORES = 4
@@ -53,17 +68,17 @@ class ConsortiumSetup(msgspec.Struct, frozen=True, kw_only=True):
     parameters: int
     rules: Literal["today", "0.10"] = "today"
     seed: int = 0
-    rounds: int | None = _USUAL_ROUNDS
-    """The simulation ends after this many rounds with updates, or else after `days`."""
+    rounds: int | None = None
+    """The simulation ends after this many rounds with updates, or after `days`, or else after one cycle of the jobs."""
     days: float | None = None
     tflops: float = _DENSE_TFLOPS
     link_mbit: float = _USUAL_LINK_MBIT
     failure_share: float = 0.0
     """The share of the rounds in which each member's node dies."""
-    job_hours: float = 24.0
+    job_hours: float = 4.0
     queue_minutes: float = 10.0
-    folder_gb_per_s: float = 10.0
-    """The rate at which all ranks of a job together read or write the shared folder."""
+    folder_gb_per_s: float = 2.0
+    """The rate of the shared folder, for all reads and writes of the gateway, the job and its checkpoints together."""
 
 
 def setup_from_options(
@@ -92,8 +107,6 @@ def setup_from_options(
     if link_mbit is not None and link_mbit < _MIN_LINK_MBIT:
         raise UsageError(f"simulated clusters have links of {_MIN_LINK_MBIT} or more Mbit/s: raise --link-mbit")
 
-    if rounds is None and days is None:
-        rounds = _USUAL_ROUNDS
     usual_tflops = _MOE_TFLOPS if size == MOE_PARAMETERS else _DENSE_TFLOPS
     return ConsortiumSetup(
         members=members,
@@ -111,10 +124,23 @@ def setup_from_options(
     )
 
 
-def load_seconds(setup: ConsortiumSetup) -> float:
-    """Return how long a job takes to load the model. The gateway writes each fragment, and then the job reads it."""
-    model_bytes = 4 * setup.parameters
-    return model_bytes / GATEWAY_BYTES_PER_S + model_bytes / (1e9 * setup.folder_gb_per_s)
+def count_gpus(setup: ConsortiumSetup) -> float:
+    """Return the GPUs of a member's job. Members differ in the speed of their GPUs, and not in their number."""
+    return setup.tflops / (_MOE_GPU_TFLOPS if setup.parameters == MOE_PARAMETERS else _DENSE_GPU_TFLOPS)
+
+
+def checkpoint_bytes(setup: ConsortiumSetup) -> int:
+    return _CHECKPOINT_BYTES_PER_PARAMETER * setup.parameters
+
+
+def checkpoint_seconds(setup: ConsortiumSetup) -> float:
+    """Return the time to read or write a checkpoint, if nothing else uses the folder."""
+    return checkpoint_bytes(setup) / (1e9 * setup.folder_gb_per_s)
+
+
+def warning_seconds(setup: ConsortiumSetup) -> float:
+    """Return how long before its time limit a job stops training. It gives its GPUs back as soon as it has ended."""
+    return _WARNING_CHECKPOINTS * checkpoint_seconds(setup) + _WARNING_MARGIN_S
 
 
 def draw_failures(setup: ConsortiumSetup, round_number: int) -> dict[int, float]:

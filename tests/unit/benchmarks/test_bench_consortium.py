@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home.consortium import charters, report
-from benchmarks.home.consortium.job import Job, JobTimes
+from benchmarks.home.consortium.job import Jobs, Schedule
 from benchmarks.home.consortium.play import play
 from benchmarks.home.consortium.setup import MOE_PARAMETERS, ConsortiumSetup, draw_failures
+from benchmarks.home.consortium.site import Site
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
-from swarm.net.tasks import Signal
 from tests.long import LONG
 from tests.unit.benchmarks.home_runs import STORED_RESULT, run_bench_home
 
@@ -43,7 +43,15 @@ def test_all_of_the_jobs_time_is_accounted_for(healthy_run: Any) -> None:
     shares = healthy_run["job_time_shares"]
 
     assert sum(shares.values()) == pytest.approx(1, abs=0.001)
-    assert healthy_run["compute_share"] == pytest.approx(shares["computing"] / (1 - shares["loading"]), abs=0.001)
+    assert healthy_run["compute_share"] == shares["computing"]
+
+
+def test_a_run_in_which_no_job_ends_loses_no_step_but_is_too_short_to_be_judged(healthy_run: Any) -> None:
+    (bar,) = (bar for bar in healthy_run["bars"] if bar["name"] == "token_cost")
+
+    assert healthy_run["counted_share"] == pytest.approx(1, abs=0.01)
+    assert 0 < healthy_run["tokens_per_gpu_hour"] < healthy_run["tokens_per_gpu_hour_alone"]
+    assert bar["met"] is None
 
 
 @LONG
@@ -55,7 +63,7 @@ def test_under_the_rules_of_0_10_a_dead_node_makes_everybody_send_again() -> Non
     assert document.failed_sums > 0
     assert document.repeated_upload_share is not None and document.repeated_update_share is not None
     assert 0 < document.repeated_upload_share < document.repeated_update_share < 1
-    assert "the bars on computing time and on steps are for runs without --failure-share" in report.lines(document)
+    assert "the bars on tokens and on steps are for runs without --failure-share" in report.lines(document)
 
 
 def test_even_a_short_run_has_the_stated_share_of_failures() -> None:
@@ -78,19 +86,22 @@ def test_the_baseline_keeps_the_plan_of_release_0_10(parameters: int, tflops: fl
     assert len(charter.regions) == 5
 
 
-def test_a_job_obeys_an_order_only_after_its_step_and_stands_still_for_it() -> None:
+def test_a_job_alone_pays_for_its_start_and_its_checkpoints() -> None:
+    """At 70 B, a checkpoint takes 8.4 s to copy and 420 s to write. The warning comes 750 s before the limit."""
+    setup = ConsortiumSetup(members=5, parameters=70 * 10**9)
+
     async def scenario() -> None:
-        times = JobTimes()
-        job = Job(10.0, times, Signal())
-        running = asyncio.create_task(job.run())
-        job.allow_steps(2)
-        await asyncio.sleep(1)
+        site = Site(setup, element_factor=1.0)
+        site.is_warming_up = False
+        jobs = Jobs(Schedule(setup=setup, step_s=10.0, first_warning_s=100.0), site)
+        running = asyncio.create_task(jobs.run())
+        await asyncio.sleep(1000)
+        assert jobs.times.take() == pytest.approx({"computing": 100, "checkpointing": 428.4})
 
-        await job.ask("exchanging", 3.0)
-        assert job.steps == 1
-
-        await asyncio.sleep(15)
-        assert times.take() == pytest.approx({"computing": 20, "exchanging": 3, "waiting": 5})
+        await asyncio.sleep(14_400)
+        seconds = jobs.times.take()
+        assert jobs.requeues == 2
+        assert seconds == pytest.approx({"starting": 540, "computing": 13_090, "checkpointing": 3 * 8.4 + 428.4})
         running.cancel()
 
     run_virtual(scenario())
