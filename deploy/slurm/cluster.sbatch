@@ -16,13 +16,19 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 # Slurm requeues after a preemption or a host's failure, but not at the time limit. So this shell (B:) is warned.
-#SBATCH --signal=B:USR1@120
+# The job then has TAPESTRY_GOODBYE_S to hand its last steps over, which must end a minute before the limit.
+#SBATCH --signal=B:USR1@900
 
 set -u
 job=${SLURM_JOB_ID:?submit this script with sbatch}
 : "${1:?give the arguments of torchrun, as at the top of this script}"
 most_starts=3 # a rank may die by chance, but a job that the gateway refuses fails every time
 least_s=120   # a job that is warned sooner would only queue and start for ever
+
+# The job leaves when this file appears. Rank 0 looks for it, and runs on this shell's host.
+signals=$(mktemp -d) || exit
+trap 'rm -r "$signals"' EXIT
+export TAPESTRY_LEAVE_FILE=$signals/leave
 
 warned='' cancelled=''
 trap 'warned=$SECONDS' USR1
@@ -48,7 +54,12 @@ if ((warned < least_s)); then
     echo "the time limit leaves the job no time to work: give sbatch --time=30 or more" >&2
     exit 1
 fi
-# The ranks need no goodbye: the gateway keeps the seat and the model, and gives that to the next start.
+# The gateway keeps the job's last steps, and gives the model to the next start.
+touch "$TAPESTRY_LEAVE_FILE"
+while [[ -z $cancelled ]] && ((SECONDS < warned + ${TAPESTRY_GOODBYE_S:-840})) && kill -0 $! 2>/dev/null; do
+    sleep 0.2
+done
+[[ -n $cancelled ]] && exit 0
 echo "the time limit is near: job $job goes back into the queue"
 scontrol requeue "$job" || [[ -n $cancelled ]] || {
     echo "this cluster refuses to requeue: submit the job again, with the same arguments" >&2

@@ -30,8 +30,10 @@ class TensorInfo(NamedTuple):
     is_trained: bool
 
 
-def survey_tensors(engine: Engine, ranks: RankGroup) -> tuple[list[TensorInfo], set[str]]:
-    """Return the tensors of all ranks, and the names of those whose box this rank saves."""
+def survey_tensors(
+    engine: Engine, ranks: RankGroup
+) -> tuple[list[TensorInfo], dict[str, ChunkStorageMetadata], set[str]]:
+    """Return the tensors of all ranks, this rank's boxes by name, and the names of those that it saves."""
     engine.settle()
     own_boxes: list[tuple[TensorInfo, ChunkStorageMetadata]] = []
     for key, layer in engine.layers().items():
@@ -53,7 +55,8 @@ def survey_tensors(engine: Engine, ranks: RankGroup) -> tuple[list[TensorInfo], 
     names_by_rank = [set[str]() for _ in range(ranks.size)]
     for turn, ((name, _, _), holders) in enumerate(holders_by_box.items()):
         names_by_rank[holders[turn % len(holders)]].add(name)
-    return ranks.broadcast(list(infos)), ranks.broadcast(names_by_rank)[ranks.rank]
+    boxes_by_name = {info.name: box for info, box in own_boxes}
+    return ranks.broadcast(list(infos)), boxes_by_name, ranks.broadcast(names_by_rank)[ranks.rank]
 
 
 def check_tensors(tensors: Sequence[TensorInfo], shapes: dict[str, list[int]], fixed: set[str]) -> None:

@@ -9,6 +9,10 @@ The *gateway* is the Tapestry peer that represents this job, and the two share o
 numbered *orders* there, such as to load some rows of weights, or to make steps at given learning *rates*. The job
 writes an *answer* to each, and a status file as its *heartbeat*. It makes a step only while it has a rate for it.
 
+A job that ends before the run does should *leave*, or it loses the steps that no round has taken yet. It does so when
+`Gateway.leave` is called, or when the file named by TAPESTRY_LEAVE_FILE appears. `next_step` then returns False, and at
+the end of the `with` block the job hands its weights over.
+
 Rank 0 reads the orders and writes the answers and the heartbeat, while every rank reads and writes its own *box*, or
 rectangular shard, of each tensor. `torch.distributed.checkpoint` plans those boxes, and the files have its format. Its
 `save` and `load` are not used, because they want whole tensors, and would read every header again for each layer.
@@ -17,6 +21,7 @@ rectangular shard, of each tensor. `torch.distributed.checkpoint` plans those bo
 import json
 import logging
 import math
+import os
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -31,9 +36,13 @@ from .boxes import RowRanges, box_slices, boxes_in, encode_boxes
 from .engine import Engine, Layer
 from .inventory import check_tensors, survey_tensors
 from .ranks import OrderError, RankGroup
+from .reader import Reader
 from .writer import Writer
 
 VERSION = 1
+LEAVE_FILE_VARIABLE = "TAPESTRY_LEAVE_FILE"
+LEAVING_PATIENCE_S = 120.0
+"""A job that is leaving waits this long for each order, and otherwise ends without handing its last steps over."""
 _BEAT_S = 0.25
 _log = logging.getLogger(__name__)
 
@@ -77,10 +86,16 @@ class Gateway:
         self._order_number = 0
         """The number of the next order to obey."""
         self._is_stopped = False
+        leave_file = os.environ.get(LEAVE_FILE_VARIABLE)
+        self._leave_file = Path(leave_file) if leave_file else None
+        self._is_leaving = False
+        self._gateway_takes_last_steps = False
+        self._reader: Reader | None = None
+        """The reader of the next order, if that has begun in the background."""
         self._writer = Writer()
 
         self._heartbeat = _Heartbeat(self.path, self._status_fields, is_writer=self._ranks.rank == 0)
-        self._tensors, self._names_to_save = survey_tensors(engine, self._ranks)
+        self._tensors, self._own_boxes, self._names_to_save = survey_tensors(engine, self._ranks)
 
     def __enter__(self) -> "Gateway":
         """Wait for the gateway's first start, and announce the job in its folder. Raises GatewayError."""
@@ -95,32 +110,47 @@ class Gateway:
         self._heartbeat.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._writer.wait()
-        self._heartbeat.stop()
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        try:
+            if error_type is None and self._is_leaving and self._gateway_takes_last_steps and self._counts["steps"]:
+                self._hand_last_steps_over()
+        finally:
+            self._writer.wait()
+            self._heartbeat.stop()
 
     def next_step(self) -> bool:
-        """Serve the gateway until the next step may begin. Return False if the run is over. Raises GatewayError."""
+        """Serve the gateway until the next step may begin. Return False if the run is over or the job is leaving.
+
+        Raises:
+            GatewayError: The gateway has refused the job.
+        """
         backoff: Iterator[float] | None = None
-        while not self._is_stopped:
-            order = self._ranks.broadcast(self._read_next_order() if self._ranks.rank == 0 else None)
-            if order is not None:
+        while not (self._is_stopped or self._is_leaving):
+            order, must_leave = self._ranks.broadcast(
+                (self._read_next_order(), self._has_leave_file()) if self._ranks.rank == 0 else (None, False)
+            )
+            settings = self._step_settings.get(self._counts["steps"])
+            may_step = settings is not None and not must_leave
+            if order is not None and not (may_step and self._is_reading_ahead(order)):
                 self._answer(order)
                 backoff = None
-                continue
-
-            settings = self._step_settings.get(self._counts["steps"])
-            if settings:
+            elif must_leave:
+                self.leave()
+            elif settings is not None:
                 self._engine.tune(*settings)
                 return True
-
             # There is neither an order nor a rate. Rank 0 pauses, and the others wait for its next broadcast.
-            if backoff is None:
+            elif backoff is None:
                 self._heartbeat.publish()  # the gateway may be waiting for this count of steps
                 backoff = shared_files.back_off(f"the gateway's order {self._order_number} in {self.path}")
             elif self._ranks.rank == 0:
                 next(backoff)
         return False
+
+    def leave(self) -> None:
+        """Make no more steps, and hand the weights over at the end of the `with` block. Leave them as they are."""
+        self._is_leaving = True
+        self._heartbeat.publish()
 
     def count_step(self, tokens: int, loss: float | None, position: Sequence[int] = ()) -> None:
         """Report a step's tokens, mean loss and data position for the whole job. Only rank 0's values are used."""
@@ -132,11 +162,43 @@ class Gateway:
         if position:
             self._counts["position"] = list(position)
 
+    def _has_leave_file(self) -> bool:
+        return self._leave_file is not None and os.path.exists(self._leave_file)  # noqa: PTH110 - it never raises
+
+    def _is_reading_ahead(self, order: dict[str, Any]) -> bool:
+        """Return whether any rank still reads an order's files in the background, after starting that if it may."""
+        match order:
+            case {"verb": "add", "in_background": True, "rows": dict(rows), "files": dict(files)}:
+                if self._reader is not None:
+                    return self._ranks.any(self._reader.is_busy)
+                self._reader = Reader(self.path / str(self._order_number), files)
+                self._reader.read_ahead(self._own_boxes, rows)
+                return True
+            case _:
+                return False
+
+    def _hand_last_steps_over(self) -> None:
+        """Obey the gateway until it has all weights and stops the job, or seems to be gone. Raises GatewayError."""
+        while not self._is_stopped:
+            order = self._ranks.broadcast(self._await_next_order() if self._ranks.rank == 0 else None)
+            if order is None:
+                return
+            self._answer(order)
+
+    def _await_next_order(self) -> dict[str, Any] | None:
+        backoff = shared_files.back_off(f"the gateway's order {self._order_number} in {self.path}")
+        while (order := self._read_next_order()) is None:
+            if next(backoff) > LEAVING_PATIENCE_S:
+                _log.warning("the gateway has not taken the job's last steps, so they are lost")
+                break
+        return order
+
     def _status_fields(self) -> dict[str, Any]:
         return {
             **self._counts,
             "run": self._run_id,  # so that the gateway of another run refuses this job
             "precision": self._engine.precision,
+            "leaving": self._is_leaving,
             "has_held_out": self._engine.held_out is not None,
         }
 
@@ -167,6 +229,7 @@ class Gateway:
                 _log.warning("the job cannot obey `%s`: %s", order.get("verb"), answer["error"])
             self._heartbeat.send_answer(self._order_number, self._counts | answer)
         self._order_number += 1
+        self._reader = None
         if self._is_stopped and order.get("error"):
             raise GatewayError(f"the job cannot continue: {order['error']}")
 
@@ -177,6 +240,7 @@ class Gateway:
             case {"verb": "check", "shapes": dict(shapes)}:
                 check_tensors(self._tensors, shapes, set(order.get("fixed", ())))
                 self.position = order.get("position", [])
+                self._gateway_takes_last_steps = bool(order.get("takes_last_steps"))
             case {"verb": "set" | "add" as verb, "rows": dict(rows), "files": dict(files)}:
                 self._load_rows(rows, files, Tensor.copy_ if verb == "set" else Tensor.add_)
             case {"verb": "give", "rows": dict(rows)}:
@@ -204,12 +268,9 @@ class Gateway:
     def _load_rows(self, rows: RowRanges, files: dict[str, int], apply: Callable[[Tensor, Tensor], object]) -> None:
         """Call `apply(own, values)` for each of this rank's boxes of some rows, with their values in the files."""
         layers = self._layers_with(rows)
-        sources: dict[str, Tensor] = {}
+        reader = self._reader or Reader(self.path / str(self._order_number), files)
         with self._ranks.failing_together():
-            for file_name, size_bytes in files.items():
-                sources |= shared_files.await_tensors(
-                    self.path / str(self._order_number) / Path(file_name).name, size_bytes
-                )
+            sources = reader.tensors()
             for info in self._tensors:
                 if info.name not in rows:
                     continue
@@ -221,7 +282,7 @@ class Gateway:
             tensors = layer.read()
             with self._ranks.failing_together():
                 for name, box, offsets in boxes_in(tensors, rows):
-                    apply(box, sources[name][box_slices(offsets, box.shape)].to(box.device))
+                    apply(box, reader.values(name, box_slices(offsets, box.shape)).to(box.device))
             if layer.write is not None:
                 layer.write(tensors)
 

@@ -41,12 +41,16 @@ class RankGroup:
         except _FAILURES as error:
             failure = f"rank {self.rank}: {type(error).__name__}: {error}"
 
-        failed_ranks = torch.tensor([0 if failure is None else 1], device="cpu")
-        if self.size > 1:
-            dist.all_reduce(failed_ranks, group=self._group)
-        if failed_ranks:
+        if self.any(failure is not None):
             failures = [text for text in self.gather(failure) if text]
             raise OrderError(self.broadcast(failures[0] if failures else None))
+
+    def any(self, is_true: bool) -> bool:
+        """Return whether something is true on any rank."""
+        count = torch.tensor([int(is_true)], device="cpu")
+        if self.size > 1:
+            dist.all_reduce(count, group=self._group)
+        return bool(count)
 
     def gather(self, value: T) -> list[T]:
         """Return the values of all ranks on rank 0, and an empty list elsewhere."""

@@ -61,7 +61,9 @@ def train_in_run(trainer: Any, train_alone: Callable[[], None], folder: Path) ->
         engine.clear_expert_biases()
         if passes:
             report_step()
-        may_step = has_steps_left() and gateway.next_step()
+        if not has_steps_left():
+            gateway.leave()
+        may_step = gateway.next_step()
         if gateway.position:
             batches.skip_past(gateway.position)
         return may_step

@@ -29,7 +29,7 @@ it answers with an `error`, drops its learning rates and waits. The table lists 
     stash, restore                    put a copy of its tensors aside; take it back
     score    tokens                   answer with `losses` in nats: of each token after the first, or, for null, of
                                       each piece of its held-out text
-    stop     error                    answer and exit: with that message, or, for null, because the run is over
+    stop     error                    answer and exit: with that message, or, for null, because its work is done
 
 `rows` maps a tensor's name in the Hugging Face checkpoint to [start, stop] along its first dimension, and the files
 hold just those rows under that name. A tied tensor has one name, and a scalar is one row. `files` maps file names to
@@ -37,6 +37,12 @@ sizes in bytes, which the reader waits for because a network file system may sho
 hold one box of a tensor, with its `saved_offsets` within the rows in the metadata `DCP_SHARDING_INFO`, as written by
 `torch.distributed.checkpoint`. Boxes must cover every element exactly once. `check` returns the last `position`, or an
 empty list, and the job must skip all text before it.
+
+Two fields are optional for a job, and spare its GPUs' time:
+
+- If `add` has `in_background`, the job may make steps while it reads the files. Later orders wait for it.
+- If the last `check` had `takes_last_steps`, a job that will make no more steps may set `leaving` in its status. It
+  then obeys orders until `stop`, and the gateway has it `give` all its weights for the updates of the next job.
 
 This module has its own safetensors code, because the library's writer needs all tensors in memory at once, and its
 reader an open file for each rank.
@@ -101,6 +107,7 @@ class Status(Counts, frozen=True, kw_only=True):
     run: str = ""
     precision: Literal["float32", "bfloat16"] = "bfloat16"
     has_held_out: bool = False
+    leaving: bool = False
     ended: bool = False
 
 

@@ -6,6 +6,7 @@ A *job* is one start of a cluster's training job, and an *order* is a numbered f
     alive     while the `beat` in its status file rises
     silent    while that heartbeat is overdue
     stuck     if it has a heartbeat, but an answer or a step is overdue
+    leaving   once it says that it makes no more steps, and waits to hand its last ones over
     refused   once it has been ordered to stop, for good
 
 A rival is refused as long as the chosen job is healthy, and takes over if that one is silent or stuck.
@@ -51,7 +52,7 @@ _SILENT_AFTER_PAUSES = 3
 LATE_FILES_S = 120.0
 """The time for the file system to show the files that an answer names."""
 SLOW_AFTER_S = 120.0
-"""A job that has not answered an order for this long counts as stuck."""
+"""A job that has neither answered an order nor made a step for this long counts as stuck."""
 LONGEST_STEP_S = 600.0
 """A job that makes no step for this long counts as stuck. It is the default timeout of NCCL's collectives."""
 RIVAL_BEATS = 3
@@ -114,6 +115,10 @@ class Job:
         write_json(self.path / f"{self.last_order + 1}.json", {"verb": verb, **fields})
         self.last_order += 1
         self.last_active_s = process_s()
+
+    def has_answered(self, number: int) -> bool:
+        """Return whether the folder shows the answer to an order."""
+        return _are_listed({self.path / f"{number}.done.json"})
 
     def remove_old_orders(self, before: int) -> None:
         """Remove the files of all orders with a number below `before`, unless `kept_order` is lower."""
@@ -258,6 +263,16 @@ class SharedFolder:
                 job.resume_numbering()
                 job.order("stop", error=cause)
 
+    def dismiss(self, job: Job) -> None:
+        """Let the chosen job go, because it is leaving. Its files stay until the next `poll`. Raises OSError."""
+        job.order("stop", error=None)
+        job.is_refused = True
+        self.job = None
+
+    def hear_node(self) -> None:
+        """Give the node a turn during long work that must not `poll`."""
+        self._pause(0.0)
+
     def ask(self, job: Job, verb: str, **fields: object) -> Answer:
         """Give an order, and wait for the answer for as long as the job lives. Raises what `poll` raises."""
         job.order(verb, **fields)
@@ -268,14 +283,17 @@ class SharedFolder:
         path = job.path / f"{number}.done.json"
 
         def read_answer() -> Answer | None:
-            return read_json(path, Answer) if _are_listed({path}) else None
+            return read_json(path, Answer) if job.has_answered(number) else None
 
         answer = self._wait_for(read_answer, SLOW_AFTER_S)
         while answer is None:
-            if not job.is_stuck:
+            # A job trains on while it reads in the background, and one that is leaving may first write a checkpoint.
+            left_s = job.last_active_s + SLOW_AFTER_S - process_s()
+            if left_s <= 0 and not (job.is_stuck or job.status.leaving):
                 self._warn(f"job {job.path.name} is alive, but has not answered `{verb}` yet. If it hangs, restart it")
-            job.is_stuck = True
-            answer = self._wait_for(read_answer, SLOW_AFTER_S)
+            if left_s <= 0:
+                job.is_stuck = True
+            answer = self._wait_for(read_answer, SLOW_AFTER_S if job.is_stuck else left_s)
 
         job.is_stuck = False
         job.last_active_s = process_s()

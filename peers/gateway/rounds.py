@@ -12,6 +12,7 @@ The loop handles the node's messages first, and otherwise advances the job:
    node. When the next Shared Base arrives, it moves the job's weights onto that. If the next round would have to wait
    for this, it collects that round's update first, which is of another fragment. If even that would be late, it orders
    each update a round ahead.
+4. When the job leaves, it keeps the steps that no update holds yet for those of the next job (`last_steps.py`).
 
 A job's *work* is its count of steps and tokens since its last update. N is the size of the model, and F of a fragment.
 """
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 
 from peers.gateway.contract import Counts, DivergedError, HandOverError, RefusedError
 from peers.gateway.folder import Job, JobGoneError, SharedFolder
+from peers.gateway.last_steps import LastSteps
 from peers.gateway.probe import Probe
 from peers.gateway.reporter import Reporter, summarise_losses
 from peers.gateway.scoring import BaseScorer
@@ -126,6 +128,7 @@ class Gateway:
         """The job's weights, or None until a job holds the base."""
         self._step_counts = deque[tuple[float, int]](maxlen=_PACE_ROUNDS)
         """The time and the job's count of steps at the start of each recent round."""
+        self._last_steps = LastSteps(self._fragments.count)
         self._is_admitting = False
         self._must_reset = False
         """Whether the next job that is admitted must forget its optimizer's state."""
@@ -144,7 +147,9 @@ class Gateway:
             while True:
                 with self._recovering():
                     self._pause(0.0 if self._inbox else _POLL_S)
-                    if self._inbox:
+                    if self._weights is not None and self._weights.job.status.leaving:
+                        self._keep_last_steps(self._weights)
+                    elif self._inbox:
                         self._handle_message(self._inbox.popleft())
                     else:
                         self._advance_job()
@@ -205,7 +210,9 @@ class Gateway:
         self.folder.poll()
         weights = self._weights
         if weights is None:
-            if self.folder.job is not None:
+            if self.folder.job is not None and self.folder.job.status.leaving:
+                self.folder.dismiss(self.folder.job)
+            elif self.folder.job is not None:
                 self._is_admitting = True
                 try:
                     self._admit(self.folder.job)
@@ -213,6 +220,9 @@ class Gateway:
                     self._is_admitting = False
             return
 
+        if weights.job.status.leaving:
+            return
+        weights.confirm_answered()
         work = weights.new_work
         if self._is_update_due(work):
             if self._missing_steps(weights) <= 0:
@@ -269,19 +279,36 @@ class Gateway:
         """Check a job's tensors, load the Shared Base into it, and check that it computes the run's model."""
         self._reporter.begin_load(job.path.name)
         weights = JobWeights(
-            self.folder, job, self._tensors, self._fragments, self._scratch, self._reporter.report_load
+            self.folder,
+            job,
+            self._tensors,
+            self._fragments,
+            self._scratch,
+            self._last_steps,
+            self._reporter.report_load,
         )
         with self._scorer.timing():
             weights.load(self._base_N)
             if self._must_reset:
                 weights.reset_optimizer()
-            self._scorer.score(weights, self._base_N)
+            scores = self._scorer.score(weights, self._base_N)
 
-        self._weights = weights
-        self._must_reset = False
         self._steps_began_s = process_s()
         self._step_counts.clear()
         self._step_counts.append((process_s(), job.status.steps))
+        # The job may train while it is checked, because no update is taken from it until then.
+        if scores.probed and not self._training.waits:
+            self._give_rates(weights)
+        self._scorer.check(scores)
+        self._weights = weights
+        self._must_reset = False
+
+    def _keep_last_steps(self, weights: JobWeights) -> None:
+        """Take the unsent steps of a job that is leaving, and let it go."""
+        self._weights = None
+        self._reporter.show_activity(f"job {weights.job.path.name} is leaving, and hands its last steps over")
+        weights.keep_last_steps(self._base_N, self._base.round)
+        self._reporter.warn_of_standstill(f"job {weights.job.path.name} has left: the gateway waits for the next one")
 
     def _adopt_base(self, base: messages.Base) -> None:
         """Begin the round of a new Shared Base, and move the job's weights onto it."""
@@ -295,6 +322,10 @@ class Gateway:
         keeps_weights = base.keeps_steps or (is_unstepped and not base.is_fresh)
         if not keeps_weights:
             self._weights = None
+        if not base.keeps_steps:
+            self._last_steps.drop()
+        elif self._weights is None:  # with a job they wait only for their rounds, as held-back steps do
+            self._last_steps.drop_if_too_old(base.round)
         is_first_base = previous.round == 0
         if self.folder.job is None and is_first_base:
             self._reporter.show_activity(f"the gateway waits for a job in {self.folder.path}")
@@ -310,12 +341,17 @@ class Gateway:
             weights.move_given_fragment(self._base_N, changed[0])
         else:
             weights.move_to_base(previous_N, self._base_N, changed)
+        scores = None
         if self._scorer.is_due(weights.job):
             with self._scorer.timing(), weights.temporarily_load(self._base_N):
-                self._scorer.score(weights, self._base_N)
-        if self._training.waits and not weights.new_work.steps:
-            self._steps_began_s = process_s()  # the wait for the base does not count against the job's speed
+                scores = self._scorer.score(weights, self._base_N)
+        if self._training.waits:
+            weights.confirm()
+            if not weights.new_work.steps:
+                self._steps_began_s = process_s()  # the wait for the base does not count against the job's speed
         self._give_rates(weights)
+        if scores is not None:
+            self._scorer.check(scores)
 
     def _measure_step_s(self, job: Job) -> float:
         """Note the job's count of steps, and return the mean time of a step in the recent rounds.
@@ -444,8 +480,10 @@ class Gateway:
         except JobGoneError as error:
             self._reporter.warn_of_standstill(f"{error}: the gateway waits for the next one")
         except RefusedError as error:
-            assert self.folder.job is not None, "only the chosen job is asked"
-            self.folder.refuse(self.folder.job, str(error))
+            if self.folder.job is None:  # only a job that has left is read when it is no longer chosen
+                self._reporter.warn(f"the job's last steps are dropped: {error}")
+            else:
+                self.folder.refuse(self.folder.job, str(error))
         except (HandOverError, OSError) as error:
             cause = f"{self.folder.path} cannot be used: {error.strerror}" if isinstance(error, OSError) else error
             self._reporter.warn(f"the job's last steps are dropped, and it will load the Shared Base again: {cause}")
@@ -461,7 +499,7 @@ class Gateway:
         Every wait of the gateway passes through here, so the node is always heard, and knows whether steps can come.
         """
         job = self.folder.job if self._weights or self._is_admitting else None
-        is_idle = job is None or job.is_stuck or job.silent_s > job.silence_limit_s
+        is_idle = job is None or job.is_stuck or job.status.leaving or job.silent_s > job.silence_limit_s
         if self._base.round and is_idle != self._is_reported_idle:
             self._is_reported_idle = is_idle
             self._reporter.send(messages.Idle(is_idle))

@@ -2,13 +2,15 @@
 
 There are two reasons for a score. The *probe* checks that the job computes the run's model, by comparing its losses on
 a fixed sequence with the gateway's own (`probe.py`). And if the job has held-out text, its loss on that is reported to
-the node. For both, the job must hold the Shared Base instead of its own weights.
+the node. For both, the job must hold the Shared Base instead of its own weights. It need not wait for the gateway's
+own losses, which take minutes for a large model, as long as nothing of the job is used before they agree.
 
 A round averages one *fragment* of the model, and a *pass* is one round for each fragment. N is the model's size.
 """
 
 from collections.abc import Generator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from peers.gateway.folder import Job
 from peers.gateway.probe import Probe, SharpenedBase
@@ -31,6 +33,16 @@ _MAX_SCORING_SHARE = 0.01
 """A large model takes minutes to load, so its job is scored so much less often that it loses this share of its time."""
 _BRIEF_PAUSE_S = 10.0
 """So much of each pause does not count toward that share, which keeps the schedule of small models."""
+
+
+@dataclass(frozen=True)
+class Scores:
+    """A job's losses, before they are checked."""
+
+    job: Job
+    probed: list[tuple[Readable, list[float]]]
+    """The weights with which it was probed, each with its losses."""
+    held_out: list[float] | None
 
 
 class BaseScorer:
@@ -85,15 +97,26 @@ class BaseScorer:
         self._last_pause_s = ended_s - began_s
         self._next_score_s = ended_s + (self._last_pause_s - _BRIEF_PAUSE_S) / _MAX_SCORING_SHARE
 
-    def score(self, weights: JobWeights, base_N: Readable) -> None:
-        """Probe a job that holds `base_N` if that is due, and report its held-out loss. Raises as `JobWeights`."""
+    def score(self, weights: JobWeights, base_N: Readable) -> Scores:
+        """Have a job that holds `base_N` compute the losses that are due. Raises as `JobWeights`."""
         job = weights.job
         self._scored_round = self._round
+        probed = []
         if self._probe is not None and self._is_probe_due(job):
-            self._run_probe(self._probe, weights, base_N)
-        if job.status.has_held_out:
+            probed = self._run_probe(self._probe, weights, base_N)
+        return Scores(job, probed, weights.losses() if job.status.has_held_out else None)
+
+    def check(self, scores: Scores) -> None:
+        """Compare a job's losses with the gateway's own, and then report its held-out loss. Raises RefusedError."""
+        for weights_N, losses in scores.probed:
+            assert self._probe is not None
+            self._probe.check(weights_N, losses, scores.job.status.precision)
+        if scores.probed:
+            self._probed_job = scores.job
+            self._probed_round = self._round
+        if scores.held_out is not None:
             # The current round's base is the result of the round before.
-            self._report(self._round - 1, weights.losses())
+            self._report(self._round - 1, scores.held_out)
 
     def score_last(self, weights: JobWeights, base_N: Readable, round_number: int) -> None:
         """Report the held-out loss of the last base, unless the node might not wait that long. Raises as `score`."""
@@ -105,17 +128,16 @@ class BaseScorer:
         self._reporter.send(messages.HeldOut(round_number, summarise_losses(0, losses).loss))
         self._sender.send(round_number, Measurement(name="the job's text", kind="loss", values=losses))
 
-    def _run_probe(self, probe: Probe, weights: JobWeights, base_N: Readable) -> None:
+    def _run_probe(self, probe: Probe, weights: JobWeights, base_N: Readable) -> list[tuple[Readable, list[float]]]:
         job = weights.job
-        probe.check(base_N, weights.losses(probe.tokens), job.status.precision)
+        probed = [(base_N, weights.losses(probe.tokens))]
         # bfloat16 can hide a wrong attention, so a new job is also tested with weights that make attention matter.
         if job is not self._probed_job and job.status.precision != "float32":
             sharpened_N = SharpenedBase(base_N, self._tensors.shared)
             weights.set_rows(sharpened_N, sharpened_N.changed)
-            probe.check(sharpened_N, weights.losses(probe.tokens), job.status.precision)
+            probed.append((sharpened_N, weights.losses(probe.tokens)))
             weights.set_rows(base_N, sharpened_N.changed)
-        self._probed_job = job
-        self._probed_round = self._round
+        return probed
 
     def _is_probe_due(self, job: Job) -> bool:
         """Return whether to probe a job: once when it is new, and again whenever the round number has doubled.

@@ -14,6 +14,9 @@ learning rate for each step ahead. Its *fixed* tensors are buffers that the run 
 Where y is not the base, it is stored in a file, because a fragment may be the whole model. The job's own files would
 do, but reading them again would add half to the traffic of the shared file system.
 
+The gateway does not wait for the job to `set` or `add` rows. The job obeys orders in sequence, so it is enough to
+*confirm* that it has done so before any later answer is used.
+
 Every method may raise HandOverError, RefusedError, JobGoneError or OSError. After any of them z is unknown, so the
 object is discarded, and the steps with it. That is why no step can count twice.
 
@@ -21,8 +24,7 @@ Shapes: N elements of the model, F of a fragment, n of some rows.
 """
 
 import math
-import tempfile
-import weakref
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -33,32 +35,18 @@ from torch import Tensor
 
 from peers.gateway.contract import Answer, Counts, HandOverError, RefusedError, read_rows, write_rows
 from peers.gateway.folder import Job, SharedFolder
+from peers.gateway.last_steps import LastSteps
+from peers.gateway.scratch import FileVector
 from peers.gateway.tensors import CheckpointTensors, Piece, TensorRows
 from swarm.diloco.layout import from_vector_form, is_statistic, to_vector_form
 from swarm.net.wire import MAX_ROUND
 from swarm.node.training.short_updates import UnsentSteps
-from swarm.platform.files import read_at, remove_tree, write_all
+from swarm.platform.files import remove_tree
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
 
-_FLOAT_BYTES = 4
-
-
-class _FileVector:
-    """A float32 vector in a nameless file, which disappears with this object. Its methods raise HandOverError."""
-
-    def __init__(self, scratch: Path) -> None:
-        with _scratch_errors():
-            self._file = tempfile.TemporaryFile(dir=scratch, buffering=0)  # noqa: SIM115
-        weakref.finalize(self, self._file.close)
-
-    def __getitem__(self, part: slice) -> Vector:
-        with _scratch_errors():
-            data = read_at(self._file.fileno(), _FLOAT_BYTES * (part.stop - part.start), _FLOAT_BYTES * part.start)
-            return np.frombuffer(data, np.float32)
-
-    def __setitem__(self, part: slice, values_n: Vector) -> None:
-        with _scratch_errors():
-            write_all(self._file.fileno(), values_n.data.cast("B"), _FLOAT_BYTES * part.start)
+BACKGROUND_BYTES = 2**26
+"""A job reads a change of this size or more while it trains on. A smaller one is not worth a step's delay."""
+_MAX_UNCONFIRMED = 2
 
 
 class JobWeights:
@@ -71,11 +59,13 @@ class JobWeights:
         tensors: CheckpointTensors,
         fragments: Fragments,
         scratch: Path,
+        last_steps: LastSteps,
         on_load: Callable[[float], None],
     ) -> None:
         """Pause the job, and check that it has the run's tensors.
 
         Args:
+            last_steps: Those of earlier jobs, which go into this job's updates.
             on_load: Called during `load` with the share of the base that is loaded.
         """
         self.job = job
@@ -83,8 +73,11 @@ class JobWeights:
         self._tensors = tensors
         self._fragments = fragments
         self._scratch = scratch
+        self._last_steps = last_steps
         self._on_load = on_load
-        self._y: dict[int, _FileVector] = {}
+        self._unconfirmed = deque[tuple[str, int]]()
+        """The verb and number of each order to `set` or `add` whose answer has not been read."""
+        self._y: dict[int, FileVector] = {}
         """The value of y for each fragment in which it is not the base."""
         self._unsent_steps = UnsentSteps(fragments.count)
         self._rates_end = 0
@@ -101,7 +94,9 @@ class JobWeights:
 
         self.pause()
         shapes = {rows.name: rows.whole_shape for rows in tensors.shared + tensors.fixed_rows}
-        answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed), position=folder.position())
+        answer = folder.ask(
+            job, "check", shapes=shapes, fixed=list(tensors.fixed), position=folder.position(), takes_last_steps=True
+        )
         if answer.error:
             raise RefusedError(answer.error)
         self._counts_at_update: Counts = answer
@@ -118,7 +113,7 @@ class JobWeights:
 
     def fragment_steps(self, fragment: int) -> int:
         """Return the steps that an update of a fragment would hold, as of the job's last heartbeat."""
-        return self._unsent_steps.count(fragment, self.new_work.steps)
+        return self._unsent_steps.count(fragment, self.new_work.steps) + self._last_steps.count(fragment)
 
     def train(self, rates: Sequence[float], weight_decay_share: float = 1.0, max_lag: float | None = None) -> None:
         """Let the job make one step at each of these rates, beginning after the last step that it has reported."""
@@ -137,11 +132,12 @@ class JobWeights:
         self._ask("reset")
 
     def load(self, base_N: Readable) -> None:
-        """Load a base into a paused job. The folder never holds more than a fragment of it."""
+        """Load a base into a paused job. It reads one fragment's worth while the gateway writes the next."""
         for batch in self._tensors.in_batches(self._fragments.grid(0).elements):
             self.set_rows(base_N, batch)
             self._on_load(batch[-1].in_vector.stop / base_N.size)
         self._set_fixed()
+        self.confirm()
 
     def set_rows(self, base_N: Readable, batch: Sequence[TensorRows]) -> None:
         """Overwrite some of the job's rows with their values in a base."""
@@ -149,11 +145,25 @@ class JobWeights:
 
     def request_update(self, fragment: int) -> None:
         """Order the job to give a fragment after its current step, so that `take_update` will not have to wait."""
-        self.job.next_tensors_folder.mkdir(exist_ok=True)
-        self.job.order("give", rows=_row_ranges(list(self._tensors.of_fragment(self._fragments, fragment))))
-        self.job.kept_order = self.job.last_order
+        self.job.kept_order = self._order_give(list(self._tensors.of_fragment(self._fragments, fragment)))
         self._requested_fragment = fragment
         self._requested_steps = self.fragment_steps(fragment)
+
+    def _order_give(self, rows: Sequence[TensorRows]) -> int:
+        """Order the job to save some rows, and return the order's number."""
+        self.job.next_tensors_folder.mkdir(exist_ok=True)
+        self.job.order("give", rows=_row_ranges(rows))
+        return self.job.last_order
+
+    def _await_given(self, number: int) -> tuple[Answer, list[Path]]:
+        """Wait until the files of an order to `give` are whole, and return them with its answer."""
+        self.confirm(before=number)
+        answer = _check_answer("give", self._folder.await_answer(self.job, "give", number))
+        if answer.steps < self._counts_at_update.steps or answer.tokens < self._counts_at_update.tokens:
+            raise RefusedError("its count of steps or tokens has fallen: each start needs a folder of its own in jobs/")
+        sizes = {self.job.path / str(number) / name: size for name, size in answer.files.items()}
+        self._folder.await_files(sizes)
+        return answer, list(sizes)
 
     def forget_short_request(self, min_steps: int) -> None:
         """Drop a requested update that may hold fewer steps than these, so that `take_update` orders a newer one."""
@@ -175,27 +185,27 @@ class JobWeights:
         return number
 
     def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> tuple[Counts, int]:
-        """Write a fragment's y - z into the first elements of `out_F`.
+        """Write a fragment's y - z into the first elements of `out_F`, with any last steps of earlier jobs.
 
         Returns:
             The work since the last update of any fragment, and the steps since the last update of this one.
         """
         pieces = self._tensors.of_fragment(self._fragments, fragment)
         y_F = self._y.get(fragment)
-        z_F = _FileVector(self._scratch) if y_F is None else y_F  # z becomes the next y, so it may overwrite this one
+        z_F = FileVector(self._scratch) if y_F is None else y_F  # z becomes the next y, so it may overwrite this one
         number = self._order_update(fragment)
-        with _removed_afterwards(self.job.path / str(number)) as path:
-            answer = _check_answer("give", self._folder.await_answer(self.job, "give", number))
-            sizes = {path / name: size for name, size in answer.files.items()}
-            self._folder.await_files(sizes)
-            for rows, values_n in read_rows(sizes, list(pieces)):
+        with _removed_afterwards(self.job.path / str(number)):
+            answer, paths = self._await_given(number)
+            last_N, last_steps, last_work = self._last_steps.take(fragment)
+            for rows, values_n in read_rows(paths, list(pieces)):
                 z_n = to_vector_form(rows.name, torch.from_numpy(values_n)).numpy()
                 for piece in pieces[rows]:
-                    out_F[piece.in_fragment] = _read_y(piece, y_F, base_N) - z_n[piece.in_rows]
+                    update_n = _read_y(piece, y_F, base_N) - z_n[piece.in_rows]
+                    if last_N is not None:
+                        update_n += last_N[piece.in_vector]
+                    out_F[piece.in_fragment] = update_n
                     z_F[piece.in_fragment] = z_n[piece.in_rows]
 
-        if answer.steps < self._counts_at_update.steps or answer.tokens < self._counts_at_update.tokens:
-            raise RefusedError("its count of steps or tokens has fallen: each start needs a folder of its own in jobs/")
         if answer.position:
             self._folder.save_position(answer.position)
 
@@ -205,7 +215,53 @@ class JobWeights:
         self._was_paused_at_update = self._rates_end == 0
         fragment_steps = self._unsent_steps.count(fragment, work.steps)
         self._unsent_steps.note_update(fragment, work.steps)
-        return work, fragment_steps
+        return _add_work(work, last_work), fragment_steps + last_steps
+
+    def keep_last_steps(self, base_N: Readable, round_number: int) -> None:
+        """Fetch all weights of a job that is leaving, let it go, and keep y - z for the updates of the next job."""
+        self.pause()
+        self._forget_request()
+        batches = list(self._tensors.in_batches(self._fragments.grid(0).elements))
+        numbers = [self._order_give(batch) for batch in batches]
+        self.job.kept_order = numbers[0]
+        # Nothing is read until the job has written everything, because its GPUs wait for the folder.
+        given = [self._await_given(number) for number in numbers]
+        answer, _ = given[0]
+        if answer.position:
+            self._folder.save_position(answer.position)
+        work = self._work_since_update(answer)
+        self._folder.dismiss(self.job)
+
+        change_N = FileVector(self._scratch)
+        for number, batch, (_, paths) in zip(numbers, batches, given, strict=True):
+            with _removed_afterwards(self.job.path / str(number)):
+                for rows, z_n in read_rows(paths, batch):
+                    change_N[rows.in_vector] = base_N[rows.in_vector] - z_n
+            self._folder.hear_node()
+
+        steps: list[int] = []
+        all_work = work
+        for fragment in range(self._fragments.count):
+            earlier_N, earlier_steps, earlier_work = self._last_steps.take(fragment)
+            self._complete_change(change_N, base_N, fragment, earlier_N)
+            steps.append(self._unsent_steps.count(fragment, work.steps) + earlier_steps)
+            all_work = _add_work(all_work, earlier_work)
+        # Running statistics are measurements, which the next job makes for itself.
+        for rows in self._tensors.shared:
+            if is_statistic(rows.name):
+                change_N[rows.in_vector] = np.zeros(math.prod(rows.shape), np.float32)
+        self._last_steps.keep(change_N, steps, all_work, round_number)
+
+    def _complete_change(
+        self, change_N: FileVector, base_N: Readable, fragment: int, earlier_N: FileVector | None
+    ) -> None:
+        """Turn base - z into y - z in one fragment, and add the last steps of earlier jobs."""
+        y_F = self._y.get(fragment)
+        for in_vector, in_fragment in self._fragments.chunk_slices(fragment):
+            if y_F is not None:
+                change_N[in_vector] = change_N[in_vector] - (base_N[in_vector] - y_F[in_fragment])
+            if earlier_N is not None:
+                change_N[in_vector] = change_N[in_vector] + earlier_N[in_vector]
 
     def reset_statistics(self, base_N: Readable, fragment: int) -> None:
         """Set the running statistics in a fragment to those of a base."""
@@ -268,15 +324,38 @@ class JobWeights:
         self._send("set", self._tensors.fixed_rows, lambda rows: self._tensors.fixed[rows.name])
 
     def _send(self, verb: str, rows: Sequence[TensorRows], values: Callable[[TensorRows], Tensor]) -> None:
-        """Write the values of some rows, order the job to `set` or `add` them, and wait for its answer."""
+        """Write the values of some rows, and order the job to `set` or `add` them."""
         if not rows:
             return
+        while len(self._unconfirmed) >= _MAX_UNCONFIRMED:
+            self._confirm_oldest()
+
         dtypes = {name: tensor.dtype for name, tensor in self._tensors.fixed.items()}
-        self.job.next_tensors_folder.mkdir(exist_ok=True)
-        with _removed_afterwards(self.job.next_tensors_folder) as path:
-            self._ask(verb, rows=_row_ranges(rows), files=write_rows(path, rows, values, dtypes))
+        path = self.job.next_tensors_folder
+        path.mkdir(exist_ok=True)
+        with _removed_after_failure(path):
+            files = write_rows(path, rows, values, dtypes)
+            in_background = verb == "add" and sum(files.values()) >= BACKGROUND_BYTES
+            self.job.order(verb, rows=_row_ranges(rows), files=files, in_background=in_background)
+        self._unconfirmed.append((verb, self.job.last_order))
+
+    def confirm(self, before: float = math.inf) -> None:
+        """Wait until the job has set or added all rows that it was sent, in the orders below a number."""
+        while self._unconfirmed and self._unconfirmed[0][1] < before:
+            self._confirm_oldest()
+
+    def confirm_answered(self) -> None:
+        """Confirm what the job has already answered. That frees the folder, and shows a failure that has paused it."""
+        while self._unconfirmed and self.job.has_answered(self._unconfirmed[0][1]):
+            self._confirm_oldest()
+
+    def _confirm_oldest(self) -> None:
+        verb, number = self._unconfirmed.popleft()
+        with _removed_afterwards(self.job.path / str(number)):
+            _check_answer(verb, self._folder.await_answer(self.job, verb, number))
 
     def _ask(self, verb: str, **fields: object) -> Answer:
+        self.confirm()
         return _check_answer(verb, self._folder.ask(self.job, verb, **fields))
 
     def _work_since_update(self, counts: Counts) -> Counts:
@@ -293,28 +372,31 @@ def _check_answer(verb: str, answer: Answer) -> Answer:
     return answer
 
 
+def _add_work(work: Counts, earlier: Counts) -> Counts:
+    tokens = min(MAX_ROUND, work.tokens + earlier.tokens)
+    return Counts(steps=work.steps + earlier.steps, tokens=tokens, loss=work.loss)
+
+
 @contextmanager
-def _removed_afterwards(path: Path) -> Generator[Path]:
-    """Remove the folder of an order's tensors once that order is done or has failed."""
+def _removed_after_failure(path: Path) -> Generator[None]:
+    """Remove the folder of an order's tensors if that order fails."""
     # After the node's end the files stay, since the job would wait for them, and then for the next gateway.
     try:
-        yield path
+        yield
     except (OSError, HandOverError, RefusedError):
         remove_tree(path, ignore_errors=True)
         raise
-    remove_tree(path, ignore_errors=True)
 
 
 @contextmanager
-def _scratch_errors() -> Generator[None]:
-    """Report a failure of the gateway's own disk as such, and not as one of the shared folder."""
-    try:
+def _removed_afterwards(path: Path) -> Generator[None]:
+    """Remove the folder of an order's tensors once that order is done or has failed."""
+    with _removed_after_failure(path):
         yield
-    except OSError as error:
-        raise HandOverError(f"the gateway cannot keep its weights in the state folder: {error.strerror}") from None
+    remove_tree(path, ignore_errors=True)
 
 
-def _read_y(piece: Piece, y_F: _FileVector | None, base_N: Readable) -> Vector:
+def _read_y(piece: Piece, y_F: FileVector | None, base_N: Readable) -> Vector:
     return base_N[piece.in_vector] if y_F is None else y_F[piece.in_fragment]
 
 

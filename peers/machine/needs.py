@@ -164,6 +164,7 @@ def _persistent_disk_bytes(charter: Charter, setup: TrainerSetup, memory_mode: M
         # moved onto the new base in the previous one.
         kept_fragments = 1 if charter.training.waits else min(2, fragments)
         bytes_per_parameter += kept_fragments * FLOAT_BYTES / fragments
+        bytes_per_parameter += FLOAT_BYTES  # the last steps of a job that has left
     elif not charter.data.main_corpora:
         bytes_per_parameter += write_budget.recent_steps_bytes(charter) / parameters
     return _LOGS_BYTES + round(bytes_per_parameter * parameters) + charter.model.adapter.frozen_bytes

@@ -203,7 +203,15 @@ def test_failing_ranks_get_three_starts(cluster: Cluster) -> None:
 
 
 def test_cluster_job_requeues_itself_at_its_time_limit(cluster: Cluster) -> None:
-    job = start_job_on_two_hosts(cluster)
+    leave_when_told = "until [[ -e $TAPESTRY_LEAVE_FILE ]]; do sleep 0.05; done; echo left >> ~/scontrol.log"
+    job = start_job_on_two_hosts(cluster, torchrun=leave_when_told)
+
+    assert job.end(TIME_LIMIT_WARNING) == 0
+    assert cluster.scontrol_calls == ["left", "left", f"requeue {JOB_ID}"]
+
+
+def test_cluster_job_that_does_not_leave_is_requeued_in_time(cluster: Cluster) -> None:
+    job = start_job_on_two_hosts(cluster, TAPESTRY_GOODBYE_S=0)
 
     assert job.end(TIME_LIMIT_WARNING) == 0
     assert cluster.scontrol_calls == [f"requeue {JOB_ID}"]
@@ -224,7 +232,7 @@ def test_cluster_job_that_is_warned_right_after_its_start_is_not_requeued(cluste
 
 
 def test_cluster_job_reports_a_failure_to_requeue(cluster: Cluster) -> None:
-    job = start_job_on_two_hosts(cluster, can_requeue=False)
+    job = start_job_on_two_hosts(cluster, can_requeue=False, TAPESTRY_GOODBYE_S=0)
 
     assert job.end(TIME_LIMIT_WARNING) == 1
     assert "submit the job again" in job.stderr

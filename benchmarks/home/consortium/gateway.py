@@ -69,8 +69,12 @@ class GatewayHost:
 
     def unsent_steps(self, fragment: int) -> int:
         """Return the steps that the gateway knows of, and could still put into an update of a fragment."""
-        weights = None if self._gateway is None else self._gateway._weights
-        return 0 if weights is None else weights.fragment_steps(fragment)
+        gateway = self._gateway
+        if gateway is None:
+            return 0
+        if gateway._weights is None:
+            return gateway._last_steps.count(fragment)
+        return gateway._weights.fragment_steps(fragment)
 
 
 def _report(engine: Engine, message: messages.FromTrainer) -> None:

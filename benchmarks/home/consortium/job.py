@@ -187,7 +187,7 @@ class JobsInRun(Jobs):
 
         def next_step() -> bool:
             self.times.switch(self.stall)
-            may_step = not self._is_warned() and gateway.next_step()
+            may_step = gateway.next_step()
             if self.stall == "loading":
                 self.stall = "waiting"
             return may_step
@@ -212,6 +212,9 @@ class _ObservedGateway(Gateway):
     def __init__(self, folder: Path, engine: Engine, jobs: JobsInRun) -> None:
         super().__init__(folder, engine)
         self._jobs = jobs
+
+    def _has_leave_file(self) -> bool:
+        return self._jobs._is_warned()
 
     def _answer(self, order: dict[str, Any]) -> None:
         jobs = self._jobs

@@ -20,7 +20,7 @@ from torch import Tensor
 from benchmarks.home.consortium.processes import Event, Process, Thread, current_process, sleep
 from benchmarks.home.consortium.setup import COPY_BYTES_PER_S, GATEWAY_BYTES_PER_S, ConsortiumSetup, count_gpus
 from benchmarks.home.links import Direction
-from peers.cluster import boxes, job, shared_files, writer
+from peers.cluster import boxes, job, reader, shared_files, writer
 from peers.gateway import contract, folder, reporter, rounds, scoring, weights
 from peers.gateway.tensors import TensorRows
 from swarm.clock import monotonic_s
@@ -117,11 +117,12 @@ def assumed_hardware(setup: ConsortiumSetup, element_factor: float) -> Generator
         *((module, "process_s", monotonic_s) for module in (folder, link, reporter, rounds)),
         # The time of a job's load decides when it is scored, so this clock includes the load that was skipped.
         (scoring, "process_s", lambda: monotonic_s() + _site().skipped_s),
-        *((module, "threading", threading) for module in (job, shared_files, writer)),
+        *((module, "threading", threading) for module in (job, reader, shared_files, writer)),
         (job, "_BEAT_S", BEAT_S),
         (shared_files, "_FIRST_NOTICE_S", math.inf),  # long waits are in the result, and need no warning
         (writer, "LARGE_BYTES", writer.LARGE_BYTES * bytes_factor),
         (writer, "MAX_HELD_BYTES", writer.MAX_HELD_BYTES * bytes_factor),
+        (weights, "BACKGROUND_BYTES", weights.BACKGROUND_BYTES / element_factor),
         (weights, "write_rows", _write_rows),
         (weights, "read_rows", _read_rows),
         (job, "boxes_in", _copy_boxes),

@@ -54,9 +54,9 @@ class GatewayNeeds(msgspec.Struct, frozen=True, kw_only=True):
     in_files_round_cpu_s: float = msgspec.field(name="most_round_cpu_s")
     """A round's CPU time if the vectors are in files."""
     folder_round_bytes: int
-    """The bytes written to the shared folder in a round, and read once. The folder never holds more."""
+    """The bytes written to the shared folder in a round, and read once."""
     folder_model_bytes: int
-    """The bytes that pass through it at each start of a job, and for each held-out score."""
+    """The bytes that pass through it at each start of a job and each score, and that it holds when a job leaves."""
     download_bytes: int
     link_bps: float
 
@@ -74,9 +74,9 @@ class GatewayNeeds(msgspec.Struct, frozen=True, kw_only=True):
                 f"{format_duration(self.in_files_round_cpu_s)} {in_files}"
             ),
             "folder traffic": (
-                f"{format_size(self.folder_round_bytes)} a round with {format_count(self.fragments, 'fragment')}, "
-                f"and the folder holds no more; {format_size(self.folder_model_bytes)} at each start of a job, "
-                "and in every third pass for the held-out score"
+                f"{format_size(self.folder_round_bytes)} a round with {format_count(self.fragments, 'fragment')}; "
+                f"{format_size(self.folder_model_bytes)} at each start of a job, for a held-out score, and when a job "
+                "leaves, for which the folder must hold that much"
             ),
             "first download": (
                 f"{format_size(self.download_bytes)}, at least {format_duration(download_s)} at "

@@ -60,6 +60,21 @@ def test_weight_transfers_are_exact_on_every_mesh(start_job: StartJob, tmp_path:
     assert first_rank_weights == expected
 
 
+def test_ranks_read_their_boxes_in_the_background_without_losing_a_bit(start_job: StartJob, tmp_path: Path) -> None:
+    gateway = start_job(RANKS, tmp_path, "fsdp tp")
+    change = ToyModel().checkpoint()
+    rows = {name: (stop // 3, stop) for name, (_, stop) in all_rows(change).items()}
+    expected = gateway.fetch(like=change)
+    for name, values in select_rows(change, rows).items():
+        select_rows(expected, rows)[name].add_(values)
+
+    # The steps change nothing, since their rate is zero.
+    gateway.ask("train", first_step=0, rates=[0.0] * 10_000, weight_decay_share=1.0, most_lag=None)
+    gateway.ask("add", rows=rows, files=gateway.write_tensors(select_rows(change, rows)), in_background=True)
+
+    assert_same_bits(gateway.fetch(like=change), expected)
+
+
 def test_full_disk_on_one_rank_is_reported_and_the_job_continues(start_job: StartJob, tmp_path: Path) -> None:
     gateway = start_job(RANKS, tmp_path, "full disk")
     gateway.make_tensor_folder()

@@ -153,6 +153,8 @@ class ThreadedJob:
         """The learning rate of each step that has begun."""
         self.error = ""
         """The reason for which the gateway has stopped the job, if it has."""
+        self.leaves_after: int | None = None
+        """The number of steps after which the job leaves."""
         self.position = 0
         """The job's position in its text, which advances by one in each step."""
 
@@ -164,6 +166,7 @@ class ThreadedJob:
     def running(self, folder: Path) -> Iterator[threading.Thread]:
         """Run the job on a thread, obeying the gateway of `folder`."""
         gateway = job.Gateway(folder, self.engine)
+        self.connection = gateway
         thread = threading.Thread(target=self._train, args=(gateway,), daemon=True)
         thread.start()
         try:
@@ -180,5 +183,7 @@ class ThreadedJob:
                     self._step()
                     self.position = max([self.position, *gateway.position]) + 1
                     gateway.count_step(TOKENS_PER_STEP, loss=1.0, position=[self.position])
+                    if self.steps_begun == self.leaves_after:
+                        gateway.leave()
         except job.GatewayError as error:
             self.error = str(error)

@@ -24,7 +24,7 @@ from torch import nn
 
 from peers.cluster import job as job_side
 from peers.cluster import shared_files, writer
-from peers.gateway import folder, rounds, scoring, weights
+from peers.gateway import folder, rounds, scoring, scratch, weights
 from peers.gateway.probe import Probe
 from peers.gateway.tensors import CheckpointTensors
 from peers.models.model import build
@@ -408,7 +408,7 @@ def test_nan_discards_the_steps_and_the_optimizer_state(node: ScriptedNode, job:
 
 @pytest.mark.parametrize(
     ("module", "failing_function"),
-    [(weights, "write_rows"), (job_side, "encode_boxes"), (os, "fsync"), (weights, "write_all")],
+    [(weights, "write_rows"), (job_side, "encode_boxes"), (os, "fsync"), (scratch, "write_all")],
 )
 def test_a_full_disk_is_named_and_waited_out(
     node: ScriptedNode, job: CountingJob, module: Any, failing_function: str
