@@ -259,7 +259,7 @@ class JobWeights:
         y_F = self._y.get(fragment)
         for in_vector, in_fragment in self._fragments.chunk_slices(fragment):
             if y_F is not None:
-                change_N[in_vector] = change_N[in_vector] - (base_N[in_vector] - y_F[in_fragment])
+                change_N[in_vector] = np.add(change_N[in_vector], y_F[in_fragment] - base_N[in_vector])
             if earlier_N is not None:
                 change_N[in_vector] = change_N[in_vector] + earlier_N[in_vector]
 

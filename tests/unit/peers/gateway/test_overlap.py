@@ -1,6 +1,6 @@
 """A job trains while it reads a base and while it is checked, and its last steps outlive it. No step counts twice.
 
-As in `test_rounds.py`, each step lowers every weight by one, so an element of an update is the number of steps in it.
+Each step lowers every weight by one, so an element of an update is the number of steps in it.
 """
 
 import errno
@@ -23,22 +23,27 @@ from swarm.charter.manifest import Training
 from swarm.node.training.messages import Account, HeldOut, Idle, UpdateMade, Warned
 from swarm.node.training.update_states import MAX_MISSED
 from tests.processes.commands import wait_for
-from tests.unit.peers.gateway.scripted_node import TIMEOUT_S, TOKENS_PER_STEP, ScriptedNode
-from tests.unit.peers.gateway.test_rounds import (
+from tests.unit.peers.gateway.counting_job import (
     STEPS,
     TENSORS,
     CountingJob,
     last_update,
     next_warning,
     play_round,
-    short_polling_intervals,  # noqa: F401 - it applies here too
+    shorten_polling_intervals,
     update_values,
     warnings_so_far,
 )
+from tests.unit.peers.gateway.scripted_node import TIMEOUT_S, TOKENS_PER_STEP, ScriptedNode
 
 FRAGMENTS = 3
 WAITING = Training(inner_steps=FRAGMENTS * STEPS, fragments=FRAGMENTS, fragment_layout="contiguous")
 CONTINUING = replace(WAITING, waits=False)
+
+
+@pytest.fixture(autouse=True)
+def short_polling_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    shorten_polling_intervals(monkeypatch)
 
 
 @pytest.fixture
