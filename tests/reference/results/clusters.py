@@ -71,7 +71,9 @@ def _cite_consortium(name: str) -> Source:
     """Return a result file of `bench home --members` as a source, with the command that reproduces it."""
     setup = read(name)["consortium"]
     command = f"tapestry bench home --members {setup['members']} --secure --parameters {setup['parameters'] / 1e9:g}B"
-    command += f" --rounds {setup['rounds']}" if setup["rounds"] else f" --days {setup['days']:g}"
+    for option in ("rounds", "days"):
+        if setup[option]:
+            command += f" --{option} {setup[option]:g}"
     command += f" --rules {setup['rules']}"
     if setup["failure_share"]:
         command += f" --failure-share {setup['failure_share']:g}"
@@ -94,6 +96,7 @@ def _compare_consortia(cases: tuple[str, ...]) -> Rows:
     setups = [run["consortium"] for run in runs]
 
     yield "rules", *(setup["rules"] for setup in setups)
+    yield "gateway and job", *("0.11" if name.startswith("consortium/0.11/") else "today" for name in names)
     yield "parameters", *(f"{setup['parameters'] / 1e9:g} B" for setup in setups)
     yield "members", *(setup["members"] for setup in setups)
     for field, (title, _) in FIGURES.items():
@@ -106,20 +109,38 @@ def _compare_consortia(cases: tuple[str, ...]) -> Rows:
 
 @table("A consortium of clusters", "Simulated")
 def consortium() -> Rows:
-    """Five members in five countries train under the charter of `tapestry found --secure`, with the real protocol code
-    in virtual time. Their GPUs should compute for 95 % of the time in which their job runs, with no more steps in a
-    pass than release 0.10 planned. The rules `0.10` have that release's 16-bit sums, waiting jobs and steps, but
-    today's verified means and tolerated fault. The 70 B model is dense, with jobs of 25,600 TFLOP/s. The 235 B model
-    has 22 B active parameters, and jobs of 64,000 TFLOP/s.
+    """Five members in five countries train under the charter of `tapestry found --secure`. Their nodes, their gateways
+    and the jobs' side of the shared folder are the real code, in virtual time and on a small vector. Tapestry should
+    cost at most 5 % of the tokens that the same jobs would train on alone, with no more steps in a pass than release
+    0.10 planned. The 70 B model is dense, with jobs of 64 GPUs at 400 TFLOP/s. The 235 B model has 22 B active
+    parameters, and jobs of 256 GPUs at 250 TFLOP/s. The rules `0.10` have that release's 16-bit sums, waiting jobs and
+    steps, but today's verified means and tolerated fault. The gateway and job of 0.11 were simulated from an earlier
+    commit (`make lab NAME=members_baseline`).
 
-    **All rates are assumptions.** Speeds range from 0.8 to 1.2 times the stated one, and links from 6 to 14 Gbit/s. A
-    node keeps four cores busy, at the cost for each parameter that small nodes were measured to have, and its disk
-    moves 2 GB/s. A gateway converts 1 GB/s, and a whole job reads or writes the shared folder at 10 GB/s
-    (`--folder-gb-per-s`). Its ranks copy their weights at 100 GB/s together, and write that copy while they train on.
-    Jobs are requeued after 24 hours and wait ten minutes. One of them is requeued early in each simulation, so loading
-    takes a larger share than in a long run, and the first row counts one load a day instead. The gateway's checks of a
-    new job are left out, and so is the scoring of held-out text, which costs a job that has such text about 1 % of its
-    time.
+    **All rates are assumptions,** which were fixed before the gateway was tuned:
+
+    | what | assumption |
+    | --- | --- |
+    | members | 0.8 to 1.2 times the stated speed, with constant steps; links of 6 to 14 Gbit/s without loss |
+    | shared folder | 2 GB/s for all reads and writes of the gateway, the job and its checkpoints together |
+    | jobs | a limit of four hours, ten minutes in the queue, two minutes to start up, and no crashes |
+    | checkpoints | 12 bytes a parameter, read at each start, written hourly in the background and directly at the end |
+    | a job's end | it is warned 750 s before its limit at 70 B, stops training, and frees its GPUs when it is done |
+    | ranks | they copy 100 GB/s to host memory together, and each order stops them for another 50 ms |
+    | gateway | it converts 1 GB/s, and goes through the model at that rate twice to check each new job |
+    | scores | each takes a third of a step, and every job has held-out text |
+    | node | four busy cores, at the measured cost of small nodes for each parameter; a disk of 2 GB/s |
+
+    A step counts by one fragment's share for each committed update that holds it, so steps that are thrown away do not
+    count. Those that a gateway or node still holds at the end do. The jobs alone have the same starts and checkpoints,
+    and lose no step. Each member's job ends and restarts once, at different times. The result needs jobs that
+    [leave](../../guides/clusters.md#leave-before-the-time-limit) and a short queue: one that is killed also loses half
+    a pass, which is 6 % of four hours at 70 B.
+
+    A pass at 70 B has slightly more steps than planned, because jobs hardly stall and some rounds wait for one that
+    starts. At 235 B, such short jobs and so slow a folder do not suit five members. A restart keeps each out of the
+    sums for two hours, so rounds stop while fewer than three contribute. That run has under three passes, and its cost
+    is only a rough figure.
     """
     yield from _compare_consortia(("70b", "235b"))
 
@@ -130,8 +151,9 @@ def large_consortia() -> Rows:
     from its disk. At most 10 % of all uploaded bytes should then be *repeated*, which means that they belong to updates
     that were sent again or in vain. The run of 64 members has no such failures, and should commit its rounds.
 
-    These runs have few rounds, so their shares are rough. Each member owns only one of the simulated chunks, which
-    overstates the time of an all-reduce after a member has left.
+    These runs have few rounds and no job ends in them, so their shares are rough. A node's death loses all steps that
+    its job has not handed over. Each member owns only one of the simulated chunks, which overstates the time of an
+    all-reduce after a member has left.
     """
     yield from _compare_consortia(("failures", "large"))
 
