@@ -54,6 +54,7 @@ from peers.training.lean.optimizer import step_down
 from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
 from peers.training.memory_modes import MemoryModeSelector
+from peers.training.onednn import with_faster_linears
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
 from peers.training.streamed.parts import NotStreamableError, check_chain, split_model
@@ -312,6 +313,11 @@ class InnerStep:
 
     # --- passes -------------------------------------------------------------------------------------------------------
 
+    @property
+    def _is_plain_cpu(self) -> bool:
+        """Whether a CPU trains all weights, and holds them in float32."""
+        return self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
+
     def _set_up_passes(self) -> None:
         """Build everything that depends on the memory mode, once the weights are in place."""
         model = self.model
@@ -322,6 +328,9 @@ class InnerStep:
 
         loss = self._make_training_loss()
         self.token_nats = self._make_loss(token_nats_for)
+        if self._is_plain_cpu and self._precision == "fp32":
+            loss = with_faster_linears(model, loss)
+            self.token_nats = with_faster_linears(model, self.token_nats)
         if self.memory_mode == "streamed":
             self.accumulator = self._make_streamed_accumulator(loss)
         else:
@@ -380,8 +389,7 @@ class InnerStep:
         else:
             loss = self._make_training_loss()
 
-        is_plain_cpu = self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
-        if is_plain_cpu and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
+        if self._is_plain_cpu and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
             return compile_as_one_graph(loss)
         return compile_by_layer(loss, self.model, self._summing_layers(micro_batch) if has_spare_memory else ())
 
