@@ -103,7 +103,7 @@ class Lab:
             case "alone-muon":
                 return [Alone(length, self.searches["ddp"].best) for length in lengths]
             case "bare-loop":
-                return [Alone(task, _recipe_of(real)) for real in real_runs[:1]]
+                return [Alone(task, recipe_of(real)) for real in real_runs[:1]]
             case "simulator":
                 pairs = zip(self.seeds, real_runs, strict=False)  # a real run may have failed
                 return [_simulation_of(real, replace(task, seed=seed)) for seed, real in pairs]
@@ -120,7 +120,7 @@ class Lab:
             self.outcomes.setdefault(arm, []).append(outcome)
 
 
-def _recipe_of(real: Outcome) -> Muon:
+def recipe_of(real: Outcome) -> Muon:
     """Return the optimizer and the batch of a run's built-in trainers."""
     training = files.decode_toml(real.charter_toml).charter.training
     assert training.recipe.optimizer == "muon", "the rivals must get the built-in trainer's optimizer"

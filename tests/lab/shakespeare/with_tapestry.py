@@ -41,7 +41,9 @@ from tests.lab.shakespeare.measuring import (
 from tests.lab.shakespeare.recipes import LOOP_SOURCES, NanoGpt, train
 from tests.lab.shakespeare.task import LENGTH, PEERS, Task, new_model, write_config
 from tests.processes.commands import (
+    COMMAND,
     Peer,
+    RunningCommand,
     assert_same_states,
     command_line,
     kill_all_processes,
@@ -51,6 +53,8 @@ from tests.processes.commands import (
 
 _SOURCES = (*LOOP_SOURCES, "tests.lab.shakespeare.measuring", __name__, "bootstrap", "peers", "swarm")
 _NAMES = ("berlin", "bonn", "kiel", "ulm")
+_SERVER = Path("server")
+_TRAINER = "peers.training.trainer"
 _POLL_S = 0.5
 _POLICY = """version = 2
 
@@ -74,6 +78,8 @@ class BuiltIn(msgspec.Struct, frozen=True):
     after a quarter of the tokens, and another is killed after half of them."""
     options: tuple[str, ...] = ()
     """Further options of `tapestry found`."""
+    command: tuple[str, ...] = COMMAND
+    """The command `tapestry` that founds, serves and joins the run. It may be an earlier release's."""
 
     sources = _SOURCES
     python = sys.executable
@@ -82,17 +88,28 @@ class BuiltIn(msgspec.Struct, frozen=True):
     def run(self) -> Outcome:
         self._found()
         meter = Meter()
-        peers = self._train()
+        served = _start_server(self.command)
+        peers = [self._join(name, served) for name in (_NAMES[:-1] if self._has_churn else _NAMES)]
+        start_up_cpu_s = _measure_start_up(peers)
+        self._train(peers, served)
         usage = meter.read()
-        trainers = [pid for pid in psutil.pids() if "peers.training.trainer" in command_line(pid)]
+        trainers = [pid for pid in psutil.pids() if _TRAINER in command_line(pid)]
         trainers_cpu_s = process_group.cpu_s(trainers)
 
         tokens = peers[0].events_of(events.RestBegan)[0].tokens
         assert_same_states(*peers)
         run_tapestry("export", peers[0].state, "--out", "model")
         loss = self.task.score(AutoModelForCausalLM.from_pretrained("model"))
-        details = {"surviving_trainers_cpu_s": round(trainers_cpu_s, 1)}
+        details = {
+            "surviving_trainers_cpu_s": round(trainers_cpu_s, 1),
+            "first_trainers_start_up_cpu_s": round(start_up_cpu_s, 1),
+            "spot_checks": len(_select(_read_events(_SERVER), events.Audited)),
+        }
         return _outcome([peer.state for peer in peers], loss, tokens, usage, details)
+
+    @property
+    def _has_churn(self) -> bool:
+        return self.people == "volunteers with churn"
 
     def _found(self) -> None:
         text, _ = self.task.split()
@@ -108,15 +125,13 @@ class BuiltIn(msgspec.Struct, frozen=True):
 
         config = write_config(Path("config.json"))
         plan = ("--tokens", self.task.tokens, "--peers", PEERS, "--tflops", _measure_tflops(config))
-        run_tapestry("found", "run", "--name", "Shakespeare", "--config", config, *plan, *people, *self.options)
+        arguments = ("found", "run", "--name", "Shakespeare", "--config", config, *plan, *people, *self.options)
+        founding = RunningCommand(*arguments, command=self.command)
+        assert founding.end() == 0, founding.output
 
-    def _train(self) -> list[Peer]:
-        """Return the peers once the run rests. The first has been there all the time."""
-        served = _start_server()
-        has_churn = self.people == "volunteers with churn"
-        first_names = _NAMES[:-1] if has_churn else _NAMES
-        peers = [self._join(name, served) for name in first_names]
-        if has_churn:
+    def _train(self, peers: list[Peer], served: dict[str, Any]) -> None:
+        """Wait until the run rests, and add a latecomer to `peers`. The first peer stays all the time."""
+        if self._has_churn:
             _wait_for_tokens(peers, self.task.tokens // 4)
             peers.append(self._join(_NAMES[-1], served))
             peers[-1].wait_for(events.StateReady)  # a run that is shortened with --tokens could end before that
@@ -125,7 +140,6 @@ class BuiltIn(msgspec.Struct, frozen=True):
 
         _wait_for_tokens([peer for peer in peers if peer.is_running], self.task.tokens)
         peers[0].wait_for(events.RestBegan)
-        return peers
 
     def _join(self, name: str, served: dict[str, Any]) -> Peer:
         if self.people == "members":
@@ -135,7 +149,7 @@ class BuiltIn(msgspec.Struct, frozen=True):
         # The tests' environment declares every machine dedicated, whereas a volunteer's is shared by default.
         environment = {"TAPESTRY_DEDICATED": ""}
         options = ("--threads", 1, "--seed", self.task.seed, "--yes")
-        return Peer(Path(name), *arguments, *options, subcommand="join", environment=environment)
+        return Peer(Path(name), *arguments, *options, command=self.command, subcommand="join", environment=environment)
 
 
 class OwnLoops(msgspec.Struct, frozen=True):
@@ -197,9 +211,25 @@ def _pack(text: bytes) -> None:
     run_tapestry("corpus", "pack", folder, "--out", "packed", "--tokenizer", tokenizer, "--licence", "CC0-1.0")
 
 
-def _start_server() -> dict[str, Any]:
+def _start_server(command: Sequence[str] = COMMAND) -> dict[str, Any]:
     """Start the run's server, and return what it prints: the invite, or the members' invitations."""
-    return wait_for_bootstrap(Peer(Path("server"), "--charter", "run/charter.toml", "--json", subcommand="bootstrap"))
+    server = Peer(_SERVER, "--charter", "run/charter.toml", "--json", command=command, subcommand="bootstrap")
+    return wait_for_bootstrap(server)
+
+
+def _measure_start_up(peers: Sequence[Peer]) -> float:
+    """Wait until these peers' trainers begin their first steps, and return the CPU time that each had used by then."""
+    cpu_s_by_peer: dict[Peer, float] = {}
+
+    def have_all_begun() -> bool:
+        for peer in peers:
+            assert peer.is_running, f"{peer.state} has ended: {peer.output}"
+            if peer not in cpu_s_by_peer and peer.events_of(events.TrainerSetUp):
+                cpu_s_by_peer[peer] = process_group.cpu_s([peer.child(_TRAINER)])
+        return len(cpu_s_by_peer) == len(peers)
+
+    wait_for("the trainers' first steps", have_all_begun)
+    return sum(cpu_s_by_peer.values())
 
 
 def _wait_for_tokens(peers: Sequence[Peer], tokens: int) -> None:
