@@ -4,10 +4,17 @@ import msgspec
 
 from tests.lab.shakespeare import report
 from tests.lab.shakespeare.verdict import Row, Verdict
-from tests.reference.results.table import Rows, Source, read, table
+from tests.reference.results.table import Rows, Source, format_verdict, read, table
 
 _NAME = "shakespeare.json"
 _SOURCE = Source(_NAME, "make lab NAME=shakespeare TEXT=FILE")
+_TIME_NAME = "trainer-time.json"
+_TIME_ROWS = {
+    "release": "trainers of release 0.11",
+    "trainers": "built-in trainers",
+    "bare_loops": "bare loops",
+    "bare_loops_same_products": "bare loops with the trainers' products",
+}
 
 
 @table("Four peers beside DDP, torchft and hivemind", "Measured")
@@ -45,3 +52,36 @@ def targets() -> Rows:
     for target, verdict in msgspec.convert(read(_NAME)["bars"], dict[str, Verdict]).items():
         yield target, verdict.figure, "**missed**" if verdict.outcome == "missed" else verdict.outcome
     yield _SOURCE
+
+
+@table("Where the trainers' time goes", "Measured")
+def trainer_time() -> Rows:
+    """The four built-in trainers above, beside those of release 0.11 with the same commands. The *bare loops* are four
+    plain PyTorch loops at once that never communicate, with the trainers' model, optimizer, batch and tokens. Times are
+    the CPU seconds of all four in one run. *Start-up* lasts until the first step, and nodes are not counted.
+
+    - Release 0.11 chose half the batch, so it made twice as many of Muon's steps.
+    - On this processor, the trainers compute their linear layers [with oneDNN](../../guides/hardware.md), whereas
+      PyTorch's default is MKL. Where MKL is as fast, they gain nothing from that. The last row therefore shows what
+      Tapestry itself adds.
+    - That addition is mostly spot checks, scores of held-out text, and the handover in each round. The first two spot
+      checks do not wait for their budget, which weighs on so short a run.
+    """
+    yield "who", "batch", "steps", "loss", "start-up", "training", "of it gradients", "of it the optimizer"
+    rows = read(_TIME_NAME)["rows"]
+    for name, label in _TIME_ROWS.items():
+        row = rows[name]
+        loss = f"{row['loss']:.3f}" if "loss" in row else ""
+        times = (row.get(f"{part}_cpu_s") for part in ("start_up", "training", "gradients", "optimizer"))
+        shown_times = ("" if cpu_s is None else f"{cpu_s:.0f}" for cpu_s in times)
+        yield label, row["batch_size"], f"{sum(row['steps_by_peer']):,}", loss, *shown_times
+    yield Source(_TIME_NAME)
+
+
+@table("Targets for the trainers' time", "Measured")
+def time_targets() -> Rows:
+    """These divide a figure of the built-in trainers by that of another row above. Times leave out the start-up."""
+    yield "the trainers'", "ratio", "at most", "outcome"
+    for target, bar in read(_TIME_NAME)["bars"].items():
+        yield target, f"{bar['ratio']:.3f}", bar["limit"], format_verdict(bar["is_met"])
+    yield Source(_TIME_NAME)
