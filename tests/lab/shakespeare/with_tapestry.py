@@ -103,8 +103,9 @@ class BuiltIn(msgspec.Struct, frozen=True):
         details = {
             "surviving_trainers_cpu_s": round(trainers_cpu_s, 1),
             "first_trainers_start_up_cpu_s": round(start_up_cpu_s, 1),
-            "spot_checks": len(_select(_read_events(_SERVER), events.Audited)),
         }
+        if self.people != "members":  # a consortium's server makes no spot checks, and has no event log
+            details["spot_checks"] = len(_select(_read_events(_SERVER), events.Audited))
         return _outcome([peer.state for peer in peers], loss, tokens, usage, details)
 
     @property
