@@ -34,7 +34,7 @@ class ResultsWriter:
         if self._is_used or chunk_digests != self._results.digests():
             return False
         await asyncio.wait([self._writing])
-        if self._is_used or not self._writing.result():
+        if self._is_used or chunk_digests != self._writing.result():
             return False
         self._is_used = True
         await self._staged.save_as(digest)
@@ -46,14 +46,16 @@ class ResultsWriter:
         self._writing.cancel()
         self._staged.close()
 
-    async def _write(self) -> bool:
-        """Write all results in the order of their chunks, and return whether the disk has taken them."""
+    async def _write(self) -> tuple[bytes | None, ...] | None:
+        """Write all results in the order of their chunks. Return their digests, or None if the disk refuses."""
+        digests: list[bytes | None] = []
         ready: asyncio.Queue[int] = asyncio.Queue()
         batch: list[Buffer] = []
         batch_bytes = 0
         for chunk in range(self._chunks):
             self._results.notify_when_ready(chunk, ready)
             await ready.get()
+            digests.append(self._results.digest(chunk))
             batch.append(self._results[chunk].data)
             batch_bytes += len(batch[-1])
 
@@ -64,7 +66,7 @@ class ResultsWriter:
                 await self._staged.append(batch, is_last=is_last)
             except StateError:
                 self._staged.close()  # other writes need the space
-                return False
+                return None
             batch = []
             batch_bytes = 0
-        return True
+        return tuple(digests)
