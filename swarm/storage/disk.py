@@ -74,7 +74,7 @@ def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) ->
     with disk_errors(path, "write"), closing(StagedFile(path, mode)) as file:
         file.write(parts)
         file.sync()
-        file.rename(path)
+        file.move_to(path)
 
 
 def move_file(source: Path, path: Path) -> None:

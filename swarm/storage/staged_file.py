@@ -37,7 +37,7 @@ _spare_buffers: list[memoryview] = []
 
 
 class StagedFile:
-    """A new file beside `path`. Call `write`, `sync` and `rename` in this order, and `close` in any case.
+    """A new file beside `path`. Call `write`, `sync` and `move_to` in this order, and `close` in any case.
 
     The methods block, and raise OSError. They may run in different threads, and `close` may come at any time.
     """
@@ -80,7 +80,7 @@ class StagedFile:
                 write_all(descriptor, self._buffer[: self._buffered_bytes], self._file_bytes)
             os.fsync(descriptor)
 
-    def rename(self, path: Path) -> None:
+    def move_to(self, path: Path) -> None:
         """Atomically and durably make the synced file the one at `path`, which is in the same folder."""
         with self._lock:
             self._check_open()
@@ -89,7 +89,7 @@ class StagedFile:
             sync_path(path.parent)
 
     def close(self) -> None:
-        """Remove the file unless it has been renamed, after waiting for a call that is in progress."""
+        """Remove the file unless it has been moved, after waiting for a call that is in progress."""
         with self._lock:
             if self._is_closed:
                 return

@@ -59,7 +59,7 @@ class ResultsInFile:
 
         def rename() -> None:
             with disk_errors(path, "write"):
-                self._file.rename(path)
+                self._file.move_to(path)
             self._on_saved()
 
         await asyncio.to_thread(rename)

@@ -301,7 +301,7 @@ async def test_full_disk_is_reported_and_training_continues(
     assert await peer.fetch_one_shard()
 
     with monkeypatch.context() as patch:
-        patch.setattr("swarm.corpora.folder.os.pwrite", fail_with_full_disk)
+        patch.setattr("swarm.corpora.folder.write_at", fail_with_full_disk)
         supplying = asyncio.create_task(peer.supply.run())
         await asyncio.sleep(30)
 

@@ -11,25 +11,13 @@ import pytest
 from swarm.chain.roster import result_digest
 from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
-from swarm.reduce.attempt import ChunkResults, check_requested
+from swarm.reduce.attempt import check_requested
 from swarm.vector.chunk_store import ChunkStore
-from tests.unit.round.hand_reduction import RUN, roster_with_weights
+from tests.unit.reduce.sample_results import empty_results, make_result
+from tests.unit.round.hand_reduction import RUN
 from tests.unit.vector.full_store import make_full_store
 
-ROSTER = roster_with_weights((1, 1, 1))
 LAST_CHUNK = RUN.grid.chunks - 1
-
-
-def make_result(chunk: int, seed: int = 0) -> ChunkResult:
-    """Return a random result in a writable buffer. Equal arguments give equal results."""
-    mean_n = np.random.default_rng([chunk, seed]).standard_normal(RUN.grid.length(chunk)).astype(np.float32)
-    return ChunkResult(chunk, ROSTER.bitmap((0, 1)), memoryview(bytearray(RUN.codec.encode(mean_n))))
-
-
-def empty_results(store: ChunkStore | None = None) -> tuple[ChunkResults, list[int]]:
-    """Return an empty collection, and the list to which it appends each chunk that gets a result."""
-    notified: list[int] = []
-    return ChunkResults(RUN, ROSTER, store or ChunkStore(RUN.encoded_bytes(0)), notified.append), notified
 
 
 def test_results_are_kept_with_their_digests() -> None:

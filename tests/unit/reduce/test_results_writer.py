@@ -13,7 +13,7 @@ import pytest
 from swarm.reduce.attempt import ChunkResults
 from swarm.reduce.results_writer import ResultsWriter
 from swarm.storage.store import DiskStore, result_rounds
-from tests.unit.reduce.test_chunk_results import empty_results, make_result
+from tests.unit.reduce.sample_results import empty_results, make_result
 from tests.unit.round.hand_reduction import RUN
 
 ROUND = 3

@@ -49,6 +49,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.founding.faults.with_faults": ("bench home",),
     "peers.founding.corpora.with_shares": ("bench home",),
     "peers.founding.quality_votes._reason_against": ("bench home",),
+    "peers.gateway.tensors.CheckpointTensors": ("bench home",),  # its simulated model is a plain vector
     # They ask for one rank.
     "peers.machine.accelerator.devices_to_use": ("build auto", "build evaluate", "build rebase"),
     "peers.machine.sandbox_level._adapt_to_ranks": ("build auto", "build evaluate", "build rebase"),
