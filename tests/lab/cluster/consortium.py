@@ -310,6 +310,7 @@ def write_inputs() -> None:
     documents = fetch_fortunes(debian, print_progress)["german"]
     names = (*COUNTRIES, "unseen")
     for number, name in enumerate(names):
+        Path(name).mkdir()
         Path(name, "text.txt").write_text("\n".join(documents[number :: len(names)]), "utf-8")
     for member, country in COUNTRIES.items():
         Path(f"{member}-policy").mkdir()
