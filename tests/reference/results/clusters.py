@@ -3,7 +3,7 @@
 from typing import Any
 
 from benchmarks.home.consortium.report import FIGURES, STALLS, format_figure
-from tests.reference.results.table import Rows, Source, format_percent, list_results, read, table
+from tests.reference.results.table import Rows, Source, format_percent, format_verdict, list_results, read, table
 
 _LOSS_TOLERANCE_BY_MODEL = {"Llama in float32": 1e-5, "Qwen3-MoE": 1e-3}
 
@@ -46,7 +46,8 @@ def cluster_checks() -> Rows:
     rounds_without_job = requeue["seat_and_voters_without_a_job"]
     rounds_in_roster = sum(is_in_roster for is_in_roster, _voters in rounds_without_job)
     yield "rounds between two jobs in which the gateway is a participant", len(rounds_without_job), rounds_in_roster
-    yield "rounds until a new job counts", "2 at most", max(requeue["rounds_until_counted"])
+    waited_rounds = max(requeue["rounds_until_counted"])
+    yield "rounds until a new job counts", "2 at most", f"{waited_rounds}, {format_verdict(waited_rounds <= 2)}"
 
     fragments = read("cluster/fragments.json")
     yield "chunks of contiguous updates that guards accept", fragments["chunks_given"], fragments["chunks_counted"]
