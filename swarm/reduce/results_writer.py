@@ -20,6 +20,7 @@ class ResultsWriter:
         self._results = results
         self._chunks = chunks
         self._is_used = False
+        """Whether a value has got the file, or the writer is closed."""
         self._writing = asyncio.create_task(self._write())
 
     async def save_as(self, digest: bytes, chunk_digests: tuple[bytes, ...]) -> bool:
@@ -34,6 +35,7 @@ class ResultsWriter:
         if self._is_used or chunk_digests != self._results.digests():
             return False
         await asyncio.wait([self._writing])
+        # The writer may have been closed meanwhile, and a vote may rely only on what has really been written.
         if self._is_used or chunk_digests != self._writing.result():
             return False
         self._is_used = True

@@ -61,7 +61,9 @@ class StagedFile:
         with self._lock:
             descriptor = self._open()
             for part in parts:
-                remaining = memoryview(part).cast("B") if len(part) else memoryview(b"")
+                if not len(part):
+                    continue
+                remaining = memoryview(part).cast("B")
                 while remaining:
                     piece = remaining[: BUFFER_BYTES - self._buffered_bytes]
                     remaining = remaining[len(piece) :]
