@@ -201,7 +201,7 @@ class Screen:
 
     @contextmanager
     def waiting(self, text: str) -> Generator[None]:
-        """Show that a slow piece of work goes on, before the screen itself has been entered."""
+        """Show a spinner, or log lines without a terminal, during a slow step that precedes `with screen:`."""
         with self.console.status(text) if self.console.is_terminal else self._wait_log:
             self._wait_log.follow(text)
             yield
