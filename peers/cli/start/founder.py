@@ -101,7 +101,8 @@ class Founder:
         """Handle key presses and the end of the plan, until the peer has ended."""
         with key_presses() as read_key:
             self._has_keyboard = read_key is not None
-            while not self._is_closed.wait(_POLL_S):
+            # After a Ctrl+C within `__enter__`, nobody calls `__exit__`, and Python waits for this thread at exit.
+            while not self._is_closed.wait(_POLL_S) and threading.main_thread().is_alive():
                 # The server knows this even while the host's own peer is paused.
                 if self._server.is_run_resting():
                     self._finish_run()

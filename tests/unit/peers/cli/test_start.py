@@ -2,6 +2,8 @@
 
 import json
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -190,6 +192,19 @@ def test_key_stays_with_the_first_newcomer_when_another_arrives() -> None:
     assert "press +" in first
     assert "`tapestry run trust stranger`" in second
     assert founder._newcomer == "a-friend"
+
+
+def test_process_ends_if_ctrl_c_arrives_while_the_founders_thread_starts() -> None:
+    program = """
+from pathlib import Path
+from types import SimpleNamespace
+from peers.cli.start.founder import Founder
+
+server = SimpleNamespace(is_run_resting=lambda: False)
+Founder("INVITE", Path("run-founder.key"), server).__enter__()
+"""
+    ended = subprocess.run([sys.executable, "-c", program], stdin=subprocess.DEVNULL, timeout=60, check=False)
+    assert ended.returncode == 0
 
 
 def test_peer_stops_if_its_server_has_ended() -> None:
