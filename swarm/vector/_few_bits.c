@@ -4,11 +4,11 @@
  * Optional, like _kernels.c: fallback/few_bits.py does the same, with the same bits. Sums go by lanes, whose order does not
  * depend on the width of the CPU's registers. Built with contraction off.
  */
+#define WITHOUT_AVX512 /* with it, GCC 12 decodes int2 nine times as slowly */
 #include "_shared.h"
 
 #define MOST_BLOCK 256
 #define LANES 16
-#define INLINED static inline __attribute__((always_inline))
 
 /* The magnitudes of a codec, in scales: see few_bits.py. The loops are compiled for each codec. */
 typedef struct {

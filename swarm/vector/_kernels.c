@@ -13,7 +13,7 @@ static const float ROUNDER = 12582912.0f;
 /* Where the scales of a slice, or its codes, are no encoder's. */
 enum verdict { SOUND, BAD_SCALE, BAD_CODE, ZERO_SCALE_WITH_CODES };
 
-static inline float inverse_of(float scale) { return scale == 0.0f ? 0.0f : 1.0f / scale; }
+INLINED float inverse_of(float scale) { return scale == 0.0f ? 0.0f : 1.0f / scale; }
 
 INLINED int32_t most(int32_t a, int32_t b) { return a > b ? a : b; }
 

@@ -24,9 +24,12 @@
 #pragma STDC FP_CONTRACT OFF
 #endif
 
-/* Tests define it as empty, and build for one instruction set at a time. */
+/* Compiles a function for several instruction sets, of which the CPU runs its best. x86-64-v4 is AVX-512, and needs
+ * GCC 12. Tests define the macro as empty, and build for one instruction set at a time. */
 #ifndef VECTORISED
-#if defined(__x86_64__) && defined(__GLIBC__) && defined(__GNUC__)
+#if defined(__x86_64__) && defined(__GLIBC__) && __GNUC__ >= 12 && !defined(WITHOUT_AVX512)
+#define VECTORISED __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
+#elif defined(__x86_64__) && defined(__GLIBC__) && defined(__GNUC__)
 #define VECTORISED __attribute__((target_clones("avx2", "default")))
 #else
 #define VECTORISED
@@ -40,7 +43,7 @@ typedef Py_ssize_t size;
 
 static const uint16_t MIN_SCALE_BITS = 0x0080; /* the smallest normal bfloat16 */
 
-static inline size least(size a, size b) { return a < b ? a : b; }
+INLINED size least(size a, size b) { return a < b ? a : b; }
 
 enum { LINE = 64, PAGE = 4096, STREAMS = 4, AHEAD = STREAMS * PAGE };
 
@@ -55,7 +58,7 @@ INLINED void prefetch(const void *start, size bytes)
     }
 }
 
-static inline size blocks_of(size elements, size block) { return elements / block + (elements % block != 0); }
+INLINED size blocks_of(size elements, size block) { return elements / block + (elements % block != 0); }
 
 /* Runs a statement for each block `k` of `elements`, which has `count` values from `start` on. For the usual `block` of
  * int8, `count` is a constant, and the compiler unrolls the loops over it. */
@@ -68,24 +71,24 @@ static inline size blocks_of(size elements, size block) { return elements / bloc
             statement;                                                                                 \
     } while (0)
 
-static inline float as_float(int32_t bits)
+INLINED float as_float(int32_t bits)
 {
     float value;
     memcpy(&value, &bits, sizeof value);
     return value;
 }
 
-static inline int32_t as_bits(float value)
+INLINED int32_t as_bits(float value)
 {
     int32_t bits;
     memcpy(&bits, &value, sizeof bits);
     return bits;
 }
 
-static inline float scale_of(uint16_t bits) { return as_float((int32_t)((uint32_t)bits << 16)); }
+INLINED float scale_of(uint16_t bits) { return as_float((int32_t)((uint32_t)bits << 16)); }
 
 /* The nearest bfloat16 of a value that is not negative; zero where that is not normal. */
-static inline uint16_t to_scale(float value)
+INLINED uint16_t to_scale(float value)
 {
     const uint32_t bits = ((uint32_t)as_bits(value) + 0x8000u) >> 16;
     return (uint16_t)(bits < MIN_SCALE_BITS ? 0 : bits);
