@@ -12,12 +12,14 @@ Peers may run different releases of Tapestry, so each frame is encoded for the r
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from types import UnionType
 from typing import Any, TypeVar, overload
 
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.frame_kinds import FRAME_KINDS
+from swarm.net.shared_encodings import EncodedFrame, SharedEncodings
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, AnnouncementSample, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
@@ -57,6 +59,8 @@ class AuditedStream:
         self._throttle = throttle
         self.send_timeout_s: float | None = SEND_LIMIT_S
         """How long sending one frame may take, or None if other code checks that the other end is still there."""
+        self.shared_results: SharedEncodings | None = None
+        """If set, results are encoded only once for all streams that have this object."""
         self._ledger = ledger
         self._standing_permit = standing_permit
         """The gate's standing permit, which covers the protocol's own frames."""
@@ -93,7 +97,11 @@ class AuditedStream:
 
         # `compute` moves work on many bytes to a worker thread. Other frames count as empty, and so stay on the loop.
         chunk_bytes = len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0
-        payload, digest = await compute(chunk_bytes, self._encode, frame, release)
+        encode = partial(compute, chunk_bytes, self._encode, frame, release)
+        if self.shared_results is not None and isinstance(frame, wire.ChunkResult):
+            payload, digest = await self.shared_results.get(frame, release, encode)
+        else:
+            payload, digest = await encode()
         if self._throttle is not None:
             await self._throttle.wait_for_turn(len(payload))
 
@@ -117,10 +125,9 @@ class AuditedStream:
         if serialization.is_newer(serialization.release_of(type(frame)), release):
             raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
 
-    def _encode(self, frame: wire.Frame, release: str) -> tuple[bytes, bytes]:
-        """Return a frame's bytes, and their digest for the ledger."""
+    def _encode(self, frame: wire.Frame, release: str) -> EncodedFrame:
         payload = wire.encode(frame, release)
-        return payload, self._ledger.digest(payload)
+        return EncodedFrame(payload, self._ledger.digest(payload))
 
     @overload
     async def receive(self, expected: type[F], max_bytes: int) -> F: ...

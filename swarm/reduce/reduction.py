@@ -33,6 +33,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
+from swarm.net.shared_encodings import SharedEncodings
 from swarm.net.tasks import Signal, spawn
 from swarm.net.transport import StreamLostError
 from swarm.reduce.arrivals import Arrivals
@@ -143,6 +144,7 @@ class Reduction:
         self._caller = caller
         self._chunks = run.grid.chunks
         self._changed = Signal()
+        self._encoded_results = SharedEncodings()
         self._deadline_rule = deadline_rule(run)
         self._silence = SilenceDetector(caller, roster.undialable, self._on_silent)
         self._attempt = Attempt(
@@ -240,6 +242,7 @@ class Reduction:
         # Wait for the worker threads before freeing the buffers that they use.
         self._attempt.jobs.close()
         self.sums.close()
+        self._encoded_results.clear()
         self.results.release()
 
     def _abandon(self, reason: str) -> None:
@@ -410,6 +413,7 @@ class Reduction:
             return  # the end of the stream tells the sender at once that no results will come
         stream.send_timeout_s = self._deadline_rule.send_timeout_s
         with self.sums.lane(stream, sender) as lane:
+            lane.shared_results = self._encoded_results
             await self._serve_lane(lane, sender)
 
     async def _serve_lane(self, stream: AuditedStream, sender: int) -> None:

@@ -18,7 +18,8 @@ from swarm.net import wire
 from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport, PermitViolationError
 from swarm.net.calls import Caller
 from swarm.net.frame_kinds import FRAME_KINDS
-from swarm.net.transport import Stream, StreamLostError
+from swarm.net.shared_encodings import SharedEncodings
+from swarm.net.transport import Buffer, Stream, StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
@@ -279,3 +280,34 @@ async def test_a_stream_whose_hello_may_not_leave_is_closed() -> None:
 
     await asyncio.sleep(1)
     assert len(closed_streams) == 1
+
+
+class HashCountingLedger(LoggingLedger):
+    """A logging ledger that also counts the frames that it hashes."""
+
+    hashed_frames = 0
+
+    def digest(self, payload: Buffer) -> bytes:
+        self.hashed_frames += 1
+        return super().digest(payload)
+
+
+@in_virtual_time
+async def test_result_for_many_streams_is_hashed_once_and_recorded_for_each() -> None:
+    log: list[str] = []
+    ledger = HashCountingLedger(log)
+    permit = GATE.check_aggregate(members=3, recipient=RECIPIENT, recipient_region="eu", round_number=4)
+    assert isinstance(permit, Permit)
+    shared = SharedEncodings()
+    other_mean = wire.ChunkResult(chunk=0, contributors=b"\x01", data=b"12345")
+
+    for frame in (MEAN_FRAME, MEAN_FRAME, other_mean, MEAN_FRAME):
+        stream = AuditedStream(LoggingStream(log), ledger, GATE.protocol_permit)
+        stream.shared_results = shared
+        await stream.send(frame, permit)
+
+    assert ledger.hashed_frames == 2
+    size_bytes = len(wire.encode(MEAN_FRAME))
+    sizes_bytes = [size_bytes, size_bytes, size_bytes + 2, size_bytes]
+    assert log[0::2] == [f"recorded {Kind.RESULT} {size} {permit.id}" for size in sizes_bytes]
+    assert log[1::2] == [f"sent {size}" for size in sizes_bytes]
