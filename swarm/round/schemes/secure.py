@@ -45,7 +45,7 @@ class SecureSums(SummingScheme):
 
     async def measure_update(self, peer: SummingPeer, offer: Offer) -> None:
         if not offer.is_withheld:
-            await peer.local.gate.measure_update(offer.x_N, self.run.grid)
+            await peer.local.gate.measure_update(offer.x_N, self.run.grid, offer.rms)
 
     def announce_update(self, peer: SummingPeer, ballot: wire.Ballot, offer: Offer) -> tuple[bool, bytes]:
         if offer.is_spent or peer.is_withheld(offer) or offer.is_short:
