@@ -347,8 +347,7 @@ def all_reduce(
             counted_weights = weights
         else:
             names = list(judges)
-            sum_n = np.empty_like(own_n)
-            updates = GuardedSum(codec, judges[names[owner]], sum(weights), sum_n, bounds_claims=bounds_claims)
+            updates = GuardedSum(codec, judges[names[owner]], sum(weights), own_n.size, bounds_claims=bounds_claims)
             mean_n, error_factor, counted_weights = _guarded_mean(updates, parts, owner, own_n, weights, names)
         peers_by_chunk.append(effective_peers(counted_weights))
 

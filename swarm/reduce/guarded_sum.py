@@ -14,7 +14,7 @@ Shape letters: n elements of the chunk, s elements of a sample.
 """
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -53,6 +53,10 @@ class InnerProduct:
     """Whether the input is a group's mean, so that all peers of that group share this product."""
 
 
+def _new_buffer(elements: int) -> Vector:
+    return np.empty(elements, np.float32)
+
+
 class GuardedSum:
     """Collects the updates for one chunk, and merges them into a guarded mean.
 
@@ -63,12 +67,13 @@ class GuardedSum:
         codec: The encoding of the inputs.
         judge: This peer's evidence about other peers.
         weight: The total weight of the round's updates, including those in other groups.
-        sum_n: The buffer for the sum, whose initial content does not matter.
+        elements: The length of the chunk.
         votes: Each peer's weight in medians, 1 by default. This must not depend on claimed tokens, or one peer with a
             large claim would be the median, and all honest updates would be scaled down to its length.
         bounds_claims: `Run.bounds_claims`, under which a larger weight does not raise the limit on an update's norm.
         roster_indices: If given, `merge` sums the updates in this order instead, so that the mean has the same bits as
             that of `exact_mean.average`.
+        allocate: Returns a buffer of this many elements for the sum, whose initial content does not matter.
     """
 
     def __init__(
@@ -76,11 +81,12 @@ class GuardedSum:
         codec: Codec,
         judge: Judge,
         weight: int,
-        sum_n: Vector,
+        elements: int,
         votes: Mapping[PeerId, int] | None = None,
         *,
         bounds_claims: bool = False,
         roster_indices: Mapping[PeerId, int] | None = None,
+        allocate: Callable[[int], Vector] = _new_buffer,
     ) -> None:
         self._codec = codec
         self._judge = judge
@@ -88,14 +94,23 @@ class GuardedSum:
         self._votes = votes or {}
         self._bounds_claims = bounds_claims
         self._roster_indices = roster_indices
-        self.sum_n = sum_n
-        self._length_per_rms = math.sqrt(sum_n.size)
+        self.elements = elements
+        self._allocate = allocate
+        self._sum_n: Vector | None = None
+        self._length_per_rms = math.sqrt(elements)
         """Converts a root mean square to a length."""
         self._inputs: dict[InputKey, MeanInput] = {}
         self._summed_factors: dict[InputKey, float] = {}
         """The inputs that are in `sum_n` at present, with the factors that they were added with."""
         self._own_peer: PeerId | None = None
         self._above_max_rms: set[PeerId] = set()
+
+    @property
+    def sum_n(self) -> Vector:
+        """The buffer for the sum. It is allocated late, because most open chunks only wait for their last update."""
+        if self._sum_n is None:
+            self._sum_n = self._allocate(self.elements)
+        return self._sum_n
 
     # --- collecting ---------------------------------------------------------------------------------------------------
 
@@ -123,7 +138,7 @@ class GuardedSum:
 
     def add_mean(self, data: Buffer, weight: int, length: float, peers: Collection[PeerId] = ()) -> None:
         """Add the validated, encoded mean of a group of peers, whose updates have the mean length `length`."""
-        norm, _ = norm_and_sample(self._codec, data, self.sum_n.size)
+        norm, _ = norm_and_sample(self._codec, data, self.elements)
         group_mean = MeanInput(
             author=None,
             peers=peers,
@@ -140,7 +155,7 @@ class GuardedSum:
     def _add_update(
         self, peer: PeerId, values: Vector | Buffer, weight: int, *, may_be_noise: bool, max_rms: float
     ) -> None:
-        norm, sample_s = norm_and_sample(self._codec, values, self.sum_n.size)
+        norm, sample_s = norm_and_sample(self._codec, values, self.elements)
         if norm > max_rms * self._length_per_rms:
             self._above_max_rms.add(peer)
             with self._judge.lock:
@@ -180,7 +195,7 @@ class GuardedSum:
         is_first = not self._summed_factors
         self._summed_factors[key] = mean_input.factor
         if not isinstance(values, np.ndarray):
-            self._codec.accumulate(values, self.sum_n.size, scale, self.sum_n, is_first, is_checked=True)
+            self._codec.accumulate(values, self.elements, scale, self.sum_n, is_first, is_checked=True)
         elif is_first:
             np.multiply(values, np.float32(scale), out=self.sum_n)
         else:

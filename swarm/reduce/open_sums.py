@@ -109,13 +109,14 @@ class OpenSums:
 
         open_sum = self._open_sum(chunk)
         if self._kept is not None:
-            self._mark_counted(open_sum, indices, open_sum.sum_n)  # `take` adds it
+            self._mark_counted(open_sum, indices)  # `take` adds it
             return True
 
         is_first = open_sum.sum_n is None
-        sum_n = self._allocate(elements) if open_sum.sum_n is None else open_sum.sum_n
-        self._run.codec.accumulate(data, elements, self._weight_of(indices), sum_n, is_first, is_checked=True)
-        self._mark_counted(open_sum, indices, sum_n)
+        if open_sum.sum_n is None:
+            open_sum.sum_n = self._allocate(elements)
+        self._run.codec.accumulate(data, elements, self._weight_of(indices), open_sum.sum_n, is_first, is_checked=True)
+        self._mark_counted(open_sum, indices)
         return True
 
     def add_part(self, chunk: int, sender: int, data: Buffer) -> bool:
@@ -136,8 +137,7 @@ class OpenSums:
     def _add_own_encoded(self, chunk: int, own_index: int, data: Buffer) -> bool:
         if not self._may_count(chunk, {own_index}):
             return False
-        open_sum = self._open_sum(chunk)
-        self._mark_counted(open_sum, {own_index}, open_sum.sum_n)
+        self._mark_counted(self._open_sum(chunk), {own_index})
         return True
 
     def add_sum(self, indices: Set[int], group_sum: wire.Sum) -> None:
@@ -159,11 +159,10 @@ class OpenSums:
 
         weight = np.float32(self._roster.weights[own_index])
         if open_sum.sum_n is None:
-            sum_n = np.multiply(x_n, weight, out=self._allocate(x_n.size))
+            open_sum.sum_n = np.multiply(x_n, weight, out=self._allocate(x_n.size))
         else:
-            sum_n = open_sum.sum_n
-            add_weighted(sum_n, x_n, weight)
-        self._mark_counted(open_sum, {own_index}, sum_n)
+            add_weighted(open_sum.sum_n, x_n, weight)
+        self._mark_counted(open_sum, {own_index})
 
     def check_sum(self, group_sum: wire.Sum) -> None:
         """Validate a group's mean without adding it, and raise ProtocolError if `add_sum` would."""
@@ -252,8 +251,7 @@ class OpenSums:
         """Return whether all these peers are contributors that are not settled, so that no update counts twice."""
         return self._open_sum(chunk).settled.isdisjoint(indices) and indices <= self._contributors
 
-    def _mark_counted(self, open_sum: OpenSum, indices: Set[int], sum_n: Vector | None) -> None:
-        open_sum.sum_n = sum_n
+    def _mark_counted(self, open_sum: OpenSum, indices: Set[int]) -> None:
         open_sum.counted |= indices
         open_sum.settled |= indices
 
@@ -326,7 +324,7 @@ class GuardedOpenSums(OpenSums):
         entry = self._roster.participants[sender]
         weight = self._roster.weights[sender]
         guarded.add_part(entry.peer, data, weight, may_be_noise=entry.adds_noise, max_rms=self._max_rms(sender))
-        self._mark_counted(self._open_sum(chunk), {sender}, guarded.sum_n)
+        self._mark_counted(self._open_sum(chunk), {sender})
 
     def _add_sum(self, indices: Set[int], group_sum: wire.Sum) -> bool:
         self.check_sum(group_sum)
@@ -336,7 +334,7 @@ class GuardedOpenSums(OpenSums):
         guarded = self._guarded_sum(group_sum.chunk)
         peers = [self._roster.peers[index] for index in indices]
         guarded.add_mean(bytes(group_sum.data), self._weight_of(indices), group_sum.length, peers)
-        self._mark_counted(self._open_sum(group_sum.chunk), indices, guarded.sum_n)
+        self._mark_counted(self._open_sum(group_sum.chunk), indices)
         return True
 
     def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
@@ -354,7 +352,7 @@ class GuardedOpenSums(OpenSums):
         entry = self._roster.participants[own_index]
         weight = self._roster.weights[own_index]
         guarded.add_own(entry.peer, x_n, weight, may_be_noise=entry.adds_noise, max_rms=self._max_rms(own_index))
-        self._mark_counted(self._open_sum(chunk), {own_index}, guarded.sum_n)
+        self._mark_counted(self._open_sum(chunk), {own_index})
 
     def take(self, chunk: int, own_index: int, *, goes_up: bool) -> ClosedSum:
         open_sum = self._open_sums.pop(chunk, None)
@@ -401,7 +399,7 @@ class GuardedOpenSums(OpenSums):
     def _as_summed(self, inputs: list[SignedInput], guarded: GuardedSum) -> tuple[list[SignedInput], list[float]]:
         """Return the inputs that the guards have counted, with their factors, and their lengths before scaling."""
         counted_inputs = guarded.counted_inputs()
-        length_per_rms = math.sqrt(guarded.sum_n.size)
+        length_per_rms = math.sqrt(guarded.elements)
         summed_inputs: list[SignedInput] = []
         lengths_rms: list[float] = []
         for signed_input in inputs:
@@ -442,15 +440,15 @@ class GuardedOpenSums(OpenSums):
 
     def _guarded_sum(self, chunk: int) -> GuardedSum:
         if chunk not in self._guarded_sums:
-            sum_n = self._allocate(self._run.grid.length(chunk))
             run = self._run
             self._guarded_sums[chunk] = GuardedSum(
                 run.codec,
                 self._judge,
                 self._round_weight,
-                sum_n,
+                run.grid.length(chunk),
                 self._input_limits.median_votes,
                 bounds_claims=run.bounds_claims,
                 roster_indices=None if self._kept is None else self._roster.index,
+                allocate=self._allocate,
             )
         return self._guarded_sums[chunk]

@@ -101,7 +101,7 @@ def _add_round(row: Row, grid: Grid, x_PN: Sequence[Vector], judges: Sequence[Ju
 
 
 def _merge(codec: Codec, x_Pn: Sequence[Vector], owner: int, judge: Judge) -> Merged:
-    guarded = GuardedSum(codec, judge, len(x_Pn), np.empty_like(x_Pn[0]))
+    guarded = GuardedSum(codec, judge, len(x_Pn), x_Pn[0].size)
     for peer, x_n in enumerate(x_Pn):
         if peer == owner:
             guarded.add_own(PeerId(str(peer)), x_n, 1)

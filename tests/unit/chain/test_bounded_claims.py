@@ -98,7 +98,7 @@ def test_a_larger_weight_permits_a_longer_update_only_without_bounded_claims() -
 def test_many_identities_share_one_allowance_for_overlong_updates(liars: int) -> None:
     peers = 50
     bad_n = random_part(seed=999)
-    guarded_sum = GuardedSum(CODEC, Judge(), peers, np.empty(LENGTH, np.float32), bounds_claims=True)
+    guarded_sum = GuardedSum(CODEC, Judge(), peers, LENGTH, bounds_claims=True)
     honest_parts = [random_part(seed) for seed in range(peers - liars)]
     for index, part_n in enumerate([*honest_parts, *[100 * bad_n] * liars]):
         guarded_sum.add_part(PeerId(f"p{index}"), CODEC.encode(part_n), weight=1)

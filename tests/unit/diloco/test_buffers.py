@@ -266,7 +266,7 @@ def test_guards_keep_a_peer_whose_statistics_point_the_other_way(
     """The *guards* leave implausible updates out of a chunk's mean, but unusual data has unusual statistics."""
     codec = Run(run.charter).codec
     usual_update = np.random.default_rng(0).standard_normal(256, np.float32)
-    guarded_sum = GuardedSum(codec, Judge(), weight=3, sum_n=np.empty_like(usual_update))
+    guarded_sum = GuardedSum(codec, Judge(), weight=3, elements=usual_update.size)
 
     for name, factor in {"ada": 1, "bo": 1, "opposed": -2}.items():
         guarded_sum.add_part(PeerId(name), codec.encode(factor * usual_update), weight=1)

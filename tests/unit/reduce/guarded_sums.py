@@ -5,6 +5,7 @@ and leaves out peers that its `Judge` has found faulty. The senders are named "p
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 import numpy as np
 
@@ -31,7 +32,8 @@ def random_part(seed: int, length: float = 1.0, common: float = 0.0) -> Vector:
 
 def make_guarded_sum(judge: Judge | None = None, roster_weight: int = 8) -> GuardedSum:
     """Return an empty sum. Its buffer is filled with NaN, so that reading it before writing would show."""
-    return GuardedSum(CODEC, judge or Judge(), roster_weight, np.full(LENGTH, np.nan, np.float32))
+    allocate = partial(np.full, fill_value=np.nan, dtype=np.float32)
+    return GuardedSum(CODEC, judge or Judge(), roster_weight, LENGTH, allocate=allocate)
 
 
 def merge_parts(judge: Judge, parts: Sequence[Vector], noisy_peer: int | None = None) -> Merged:

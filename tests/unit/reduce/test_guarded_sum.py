@@ -286,7 +286,7 @@ def test_many_peers_of_a_capped_member_are_not_the_median() -> None:
     weights = [5, 5, 1, 1, 1, 1, 1]
     lengths = [1, 1, 1000, 1000, 1000, 1000, 1000]
     votes = {PeerId(f"p{sender}"): weight for sender, weight in enumerate(weights)}
-    guarded_sum = GuardedSum(CODEC, Judge(), sum(weights), np.empty(LENGTH, np.float32), votes)
+    guarded_sum = GuardedSum(CODEC, Judge(), sum(weights), LENGTH, votes)
 
     for sender, length in enumerate(lengths):
         add_part(guarded_sum, sender, random_part(sender, length), weights[sender])

@@ -149,7 +149,7 @@ def test_guards_keep_updates_from_other_languages_and_from_a_private_member(
 
     for updates_PN in updates_RPN:
         for chunks_Pn in np.split(updates_PN, 4, axis=1):
-            guarded = GuardedSum(codec, judge, weight=MEMBERS, sum_n=np.empty(chunks_Pn.shape[1], np.float32))
+            guarded = GuardedSum(codec, judge, weight=MEMBERS, elements=chunks_Pn.shape[1])
             for member, chunk_n in enumerate(chunks_Pn):
                 is_private = member == PRIVATE_MEMBER
                 guarded.add_part(PeerId(str(member)), codec.encode(chunk_n), weight=1, may_be_noise=is_private)
