@@ -2,6 +2,9 @@
 
 If a full node simply refused newcomers, whoever filled it first would keep everybody else out. It therefore evicts the
 holder with the lowest priority. Among equals, that is the oldest one from the site that holds the most.
+
+Anybody can be a volunteer, so that priority protects only a site's fair share. Beyond it, a site's volunteers go even
+before the strangers of other sites. A few hosts therefore cannot keep newcomers out.
 """
 
 import ipaddress
@@ -14,6 +17,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.wire import MAX_PEERS
 
 T = TypeVar("T", bound=Hashable)
+
+_FAIR_SHARE = 1 / 128
+"""The share of all slots that a site's volunteers keep at a full node."""
 
 
 class Priority(IntEnum):
@@ -88,9 +94,16 @@ class Slots(Generic[T]):
 
     def _evict_among(self, holders: Collection[T]) -> T:
         # `min` returns the first of several equals, which is the oldest.
-        evicted = min(holders, key=lambda holder: (self._priority_of(holder), -self._counts[self._sites[holder]]))
+        evicted = min(holders, key=self._claim)
         self.release(evicted)
         return evicted
+
+    def _claim(self, holder: T) -> tuple[bool, Priority, int]:
+        """Return a key by which holders are sorted, with the first to be evicted first."""
+        priority = self._priority_of(holder)
+        site_slots = self._counts[self._sites[holder]]
+        is_within_share = site_slots <= max(1, _FAIR_SHARE * self._max_total)
+        return priority is Priority.MEMBER or is_within_share, priority, -site_slots
 
 
 def site_of(host: str) -> str:

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.net.handshake_rate import HandshakeRate
 from swarm.net.session import handshake
 from swarm.net.session.multiplexer import Session
 from swarm.net.slots import Priorities, Slots
@@ -30,6 +32,7 @@ class Sessions:
         self._identity = identity
         self._by_peer: dict[PeerId, list[Session]] = {}
         """Each peer's sessions, oldest first. One that has restarted may be back before its old session times out."""
+        self._handshake_rate = HandshakeRate()
         self._pending = Slots[asyncio.StreamWriter](MAX_PENDING_HANDSHAKES, MAX_PENDING_HANDSHAKES_OF_A_HOST)
         self._accepted = Slots[Session](
             MAX_CONNECTIONS, MAX_CONNECTIONS_OF_A_HOST, lambda session: priorities.of(session.remote)
@@ -63,7 +66,12 @@ class Sessions:
         """Serve an incoming connection whose greeting has been read."""
         # The greeting is answered before any eviction, or a busy node would look like another program.
         writer.write(handshake.GREETING)
-        evicted = self._pending.take(writer, remote_host(writer))
+        host = remote_host(writer)
+        if not self._handshake_rate.allows(host, monotonic_s()):
+            writer.close()
+            return
+
+        evicted = self._pending.take(writer, host)
         if evicted is not None:
             evicted.close()
         spawn(self._tasks, self._accept(reader, writer))

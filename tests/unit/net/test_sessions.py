@@ -10,7 +10,7 @@ from multiaddr import Multiaddr
 
 from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.key import Identity
-from swarm.net import dial_out, wire
+from swarm.net import dial_out, handshake_rate, wire
 from swarm.net.base_transport import RUN_PROTOCOL
 from swarm.net.session import handshake, multiplexer, table
 from swarm.net.session.multiplexer import HEADER, MAX_STREAMS
@@ -317,6 +317,43 @@ def test_the_busiest_site_loses_its_oldest_slot() -> None:
 
     assert slots.take("third", "2001:db8::3") == "first"
     assert slots.take("newcomer", "192.0.2.2") == "second"
+
+
+def test_volunteers_of_a_few_hosts_keep_no_newcomer_out() -> None:
+    def priority_of(holder: str) -> Priority:
+        return Priority[holder.split()[0].upper()]
+
+    slots = Slots[str](max_total=256, max_per_site=64, priority_of=priority_of)
+    slots.take("member beside the flood", "192.0.2.0")
+    slots.take("volunteer at home", "198.51.100.1")
+    for number in range(254):
+        slots.take(f"volunteer {number}", f"192.0.2.{number % 8}")
+
+    assert slots.take("stranger who is new", "198.51.100.2") == "volunteer 0"
+
+
+def test_each_site_has_its_own_rate_of_handshakes() -> None:
+    rate = handshake_rate.HandshakeRate()
+    burst = [rate.allows(f"2001:db8::{number:x}", now_s=0.0) for number in range(1000)]
+    assert sum(burst) == handshake_rate.BURST
+    assert rate.allows("192.0.2.1", now_s=0.0)
+
+    # Refused attempts do not count, so a host that keeps trying still gets its rate.
+    later = [rate.allows("2001:db8::1", now_s=10 * handshake_rate.INTERVAL_S) for _ in range(1000)]
+    assert sum(later) == 10
+
+
+@in_real_time
+async def test_a_host_beyond_its_rate_is_refused_and_keeps_its_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handshake_rate, "BURST", 1)
+    monkeypatch.setattr(handshake_rate, "INTERVAL_S", 3600.0)
+    async with start_session_server() as server:
+        peer = await server.connect_peer()
+
+        with pytest.raises(StreamLostError):
+            await server.connect_peer()
+
+        assert await is_echoed(await peer.open(server.peer_id))
 
 
 @in_real_time
