@@ -2,7 +2,7 @@
 
 These commands have no connection to the peer, so they use three files in its state folder:
 
-    paused    written by `tapestry pause`, removed by `resume`, and polled by the peer
+    paused    written by `tapestry pause`, polled by the peer, and removed by `resume` or when the peer is stopped
     rests     written by the peer while it is *idle*, which means that it has no trainer, for whatever reason
     limit     written by the peer: any other reason to idle (its hours, its data cap or a game), and when that ends
 """
@@ -151,6 +151,8 @@ def save_idle_cause(state: Path, cause: IdleCause) -> None:
 
 
 def reset_for_start(state: Path) -> None:
-    """End any pause when a peer starts, because a volunteer who types the command again wants the machine to work."""
-    resume(state)
+    """Report that a starting peer has no trainer yet.
+
+    A pause stays in force, because only a crash or a failure leaves one behind, and a service then restarts by itself.
+    """
     save_idle(state, idle=True)

@@ -133,7 +133,7 @@ class Schedule:
                 has_left_to_idle = self._run_peer(self._peer)
                 exported = self._peer.exported
                 if not has_left_to_idle or self._is_stopped:
-                    return exported
+                    break
                 pausing.save_idle(self._state, idle=True)
                 self._peer = None
                 continue
@@ -149,6 +149,9 @@ class Schedule:
                 self._show_idle("starting")
                 status.save_idle_reason(self._state, "")
                 self._peer = new_peer()
+
+        # Whoever stops a peer and types its command again wants the machine to work.
+        pausing.resume(self._state)
         return exported
 
     def _run_peer(self, peer: Peer) -> bool:

@@ -82,15 +82,23 @@ def unplug_the_laptop(schedule: Schedule) -> None:
     schedule.contention._is_on_battery = True
 
 
-def test_starting_the_peer_again_ends_a_pause(state: Path) -> None:
+def test_pause_survives_a_crash(state: Path) -> None:
     pausing.pause(state)
-    assert pausing.is_paused(state)
 
     pausing.reset_for_start(state)
 
+    assert make_schedule(state, hours=None).reason_to_idle().startswith("paused")
+    assert pausing.is_idle(state)
+
+
+def test_stopping_the_peer_ends_a_pause(state: Path) -> None:
+    pausing.pause(state)
+    schedule = make_schedule(state, hours=None)
+    schedule.stop()
+
+    schedule.run(first=None, new_peer=lambda: pytest.fail("a stopped schedule starts no peer"))
+
     assert not pausing.is_paused(state)
-    assert pausing.is_idle(state)  # until its trainer starts
-    assert not pausing.resume(state)
 
 
 @pytest.mark.parametrize("command", ["pause", "resume"])
