@@ -184,7 +184,9 @@ def test_only_a_volunteers_machine_is_shared_by_default(monkeypatch: pytest.Monk
     monkeypatch.delenv("TAPESTRY_DEDICATED")  # which is set for all other tests
 
     assert PeerOptions().is_shared
-    assert not PeerOptions(data=Path()).is_shared
+    assert PeerOptions(data=Path()).is_shared
+    assert not PeerOptions(data=Path(), trainer="python train.py").is_shared
+    assert not PeerOptions(data=Path(), passport=Path()).is_shared
     assert not PeerOptions(passport=Path()).is_shared
     assert not PeerOptions(cluster=Path()).is_shared
     assert not PeerOptions(no_trainer=True).is_shared
