@@ -172,8 +172,8 @@ def floor() -> Rows:
 def node_memory() -> Rows:
     """Four whole nodes average a model of 128 million parameters, and keep all vectors in memory. The figure is the
     highest peak of any node beyond that of an idle one, and includes the base and the update that it shares with its
-    trainer. `found` writes four fragments for this model, except in mode `gradient`. With one fragment, a node holds
-    the old state beside the new one until the round is committed.
+    trainer. `found` writes four fragments for this model, except in mode `gradient`. With one fragment, the update,
+    the old base and the new one alone take 12 bytes, because members score both bases before they vote.
     """
     yield "codec", "fragments", "peak bytes a parameter", "idle node, MB"
     runs = read("node-memory.json")["runs"]
