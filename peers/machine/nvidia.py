@@ -23,9 +23,11 @@ COMPILED_FOR: dict[str, dict[str, set[int]]] = {
 """The compute capabilities in torch's stable CUDA builds, with the preferred build first. 75 means 7.5."""
 USUAL_CUDA = "13.0"
 """The CUDA version of PyPI's build for Linux. That for Windows has no CUDA."""
+_FIRST_FOR_BLACKWELL = (12, 8)
+"""Builds from this CUDA version on have about the cards of 13.0, and earlier ones those of 12.6."""
 _JETSONS = frozenset({53, 62, 72, 87, 101})
 """The capabilities of Jetson chips, which do not run the code for other cards of their generation."""
-_MIN_DRIVER = {"12": 525, "13": 580}
+_MIN_DRIVER = {12: 525, 13: 580}
 """The oldest driver series for each major version of CUDA."""
 BEST_DRIVER = 580
 """The only series that runs both builds and all their cards, since later ones drop the cards before Turing."""
@@ -126,15 +128,26 @@ def _visible_cards(driver: Driver) -> Sequence[Card]:
 def _choose_build(cards: Sequence[Card], series: int | None, installed: str | None) -> tuple[str, bool]:
     """Return the CUDA version of the best build for the cards, newest first, and whether it needs a newer driver."""
     # These lists compare lexicographically. So if no build runs all cards, the newest and fastest ones decide.
-    runs_card = {cuda: [has_code(cuda, card) for card in cards] for cuda in COMPILED_FOR}
-    best_builds = [cuda for cuda in COMPILED_FOR if runs_card[cuda] == max(runs_card.values())]
-    startable = [cuda for cuda in best_builds if (series or BEST_DRIVER) >= _MIN_DRIVER[cuda.partition(".")[0]]]
+    builds = [*COMPILED_FOR, installed] if installed else [*COMPILED_FOR]
+    runs_card = {cuda: [has_code(cuda, card) for card in cards] for cuda in builds}
+    best_builds = [cuda for cuda in builds if runs_card[cuda] == max(runs_card.values())]
+    startable = [cuda for cuda in best_builds if (series or BEST_DRIVER) >= _min_driver(cuda)]
 
     candidates = startable or best_builds
     needs_new_driver = not startable
     if installed in candidates:
         return installed, needs_new_driver
     return candidates[0], needs_new_driver
+
+
+def _version(cuda: str) -> tuple[int, ...]:
+    return tuple(int(number) for number in re.findall(r"\d+", cuda))
+
+
+def _min_driver(cuda: str) -> int:
+    """Return the oldest driver series that runs a build. An unknown major version counts as the nearest known one."""
+    major = _version(cuda)[0]
+    return _MIN_DRIVER[min(_MIN_DRIVER, key=lambda known: abs(known - major))]
 
 
 def has_code(cuda: str, card: Card) -> bool:
@@ -145,5 +158,6 @@ def has_code(cuda: str, card: Card) -> bool:
         return False
     processor = platform.machine().replace("AMD64", "x86_64")  # Windows has its own name for it.
     # Code also runs on the later cards of its own generation, which is the major version.
-    compiled = COMPILED_FOR[cuda].get(processor, ())
+    listed_build = "13.0" if _version(cuda) >= _FIRST_FOR_BLACKWELL else "12.6"
+    compiled = COMPILED_FOR[listed_build].get(processor, ())
     return any(target // 10 == card.capability // 10 and target <= card.capability for target in compiled)

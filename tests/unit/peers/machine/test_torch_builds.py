@@ -148,6 +148,13 @@ def suggested_builds(finding: Finding) -> list[str]:
         # Card, driver and build fit together, so the driver must be in a bad state.
         (["RTX 4090"], "580.65.06", CUDA_13, [], "restart the machine"),
         (["RTX 4090"], "580.65.06", CUDA_12, [], "restart the machine"),
+        # Other builds, such as those that uv chooses, are judged like their nearest relative.
+        (["RTX 4090"], "595.45.04", {"cuda": "13.2"}, [], "restart the machine"),
+        (["RTX 5090"], "570.86.16", {"cuda": "12.8"}, [], "restart the machine"),
+        (["GTX 1080"], "550.54.15", {"cuda": "12.4"}, [], "restart the machine"),
+        (["H100"], "620.10.01", {"cuda": "14.0"}, [], "restart the machine"),
+        (["GTX 1080"], "580.65.06", {"cuda": "13.2"}, ["cu126"], ""),
+        (["RTX 4090"], "535.261.03", {"cuda": "13.2"}, ["cu126"], ""),
     ],
 )
 def test_cards_and_driver_decide_the_cuda_build(
