@@ -3,6 +3,9 @@
     varlen      one call of FlashAttention for all documents, if a trial shows that the device computes it correctly
     by spans    torch's `scaled_dot_product_attention` (SDPA), with a call for each long document or a few short ones
 
+Where SDPA has no fused kernel, as on a Mac, it keeps every score for the backward pass. It is then called for a few
+queries at a time, whose scores are computed again in that pass.
+
 A list of *borders* holds each document's first position among the T flattened tokens, followed by T. For example,
 documents of 3 and 5 tokens have the borders [0, 3, 8]. A `window` is the number of tokens that a query sees, including
 its own, or 0 for all.
@@ -11,15 +14,18 @@ Shapes: B sequences of L tokens, T = B x L; H heads of queries and K of keys and
 """
 
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import pairwise
 from typing import Any, cast
 
 import torch
 from torch import Tensor
+from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional
+from torch.nn.attention import SDPBackend
 from torch.nn.attention.varlen import AuxRequest, varlen_attn
+from torch.utils.checkpoint import checkpoint
 
 from peers.machine.device import is_out_of_memory
 from peers.models.torch_modes import outside_of_modes
@@ -127,10 +133,52 @@ def attend_sdpa(query_BLHE: Tensor, key_BLKE: Tensor, value_BLKE: Tensor, mask: 
         value_BLKE = _repeat_heads(value_BLKE, groups)
 
     query, key, value = (tensor.transpose(1, 2) for tensor in (query_BLHE, key_BLKE, value_BLKE))
-    output_BHLE = functional.scaled_dot_product_attention(
-        query, key, value, mask, is_causal=mask is None, scale=scale, enable_gqa=uses_gqa
-    )
+    options: dict[str, Any] = {"scale": scale, "enable_gqa": uses_gqa}
+    if _has_fused_kernel(query, key, value, mask, options):
+        output_BHLE = functional.scaled_dot_product_attention(
+            query, key, value, mask, is_causal=mask is None, **options
+        )
+    elif mask is None:
+        output_BHLE = _attend_causally_in_pieces(query, key, value, options)
+    else:
+        output_BHLE = _recomputed(functional.scaled_dot_product_attention, query, key, value, mask, **options)
     return output_BHLE.transpose(1, 2)
+
+
+def _has_fused_kernel(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, options: dict[str, Any]) -> bool:
+    """Return whether SDPA would compute this call without keeping its scores."""
+    if query.is_meta or is_fake(query):  # these stand for a device that has such a kernel
+        return True
+    if query.is_mps:  # its kernels have no backward pass
+        return False
+    try:
+        backend = cast("Any", torch)._fused_sdp_choice(query, key, value, mask, is_causal=mask is None, **options)
+    except NotImplementedError:  # a backend without any kernel to choose
+        return False
+    return backend != SDPBackend.MATH.value
+
+
+def _attend_causally_in_pieces(
+    query_BHLE: Tensor, key_BKLE: Tensor, value_BKLE: Tensor, options: dict[str, Any]
+) -> Tensor:
+    """Return causal attention [B, H, L, E], with the scores of only `SPAN` queries in memory at any time."""
+
+    def attend_piece(query_BHnE: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        positions = torch.arange(key.shape[2], device=key.device)
+        mask = positions <= positions[-query_BHnE.shape[2] :, None]
+        return functional.scaled_dot_product_attention(query_BHnE, key, value, mask, **options)
+
+    outputs: list[Tensor] = []
+    end = 0
+    for query_BHnE in query_BHLE.split(SPAN, 2):
+        end += query_BHnE.shape[2]
+        outputs.append(_recomputed(attend_piece, query_BHnE, key_BKLE[:, :, :end], value_BKLE[:, :, :end]))
+    return torch.cat(outputs, 2)
+
+
+def _recomputed(compute: Callable[..., Tensor], *tensors: Tensor, **options: Any) -> Tensor:
+    """Call a function, keep only its inputs, and call it again in the backward pass."""
+    return cast("Tensor", checkpoint(compute, *tensors, use_reentrant=False, preserve_rng_state=False, **options))
 
 
 def _repeat_heads(heads_BLKE: Tensor, groups: int) -> Tensor:

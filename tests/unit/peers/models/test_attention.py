@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from peers.models import attention, attention_kernels
 from peers.models.attention import MASKLESS
@@ -117,6 +118,31 @@ def test_no_tensor_grows_with_the_square_of_the_length(model_type: str, document
         run_pass(model, make_batch(LONG_LENGTH, document_ends), torch.bfloat16)
 
     assert not quadratic_operations(recorder)
+
+
+@pytest.mark.usefixtures("short_spans")
+@pytest.mark.parametrize("document_ends", [(), (0, 5, 40)], ids=["one document", "several"])
+@pytest.mark.parametrize("model_type", ["llama", "gemma3_text"])
+def test_without_a_fused_kernel_no_scores_are_kept(model_type: str, document_ends: tuple[int, ...]) -> None:
+    """Torch's kernel `MATH` is the only one that trains on a Mac."""
+    model = build_model(model_type)
+    tokens_BL = make_batch(document_ends=document_ends)
+
+    def run_with(backend: SDPBackend) -> tuple[dict[str, Tensor], int]:
+        kept: dict[int, torch.UntypedStorage] = {}
+
+        def keep(tensor: Tensor) -> Tensor:
+            kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
+            return tensor
+
+        with sdpa_kernel(backend), torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+            return run_pass(model, tokens_BL), sum(storage.nbytes() for storage in kept.values())
+
+    expected, fused_bytes = run_with(SDPBackend.FLASH_ATTENTION)
+    actual, unfused_bytes = run_with(SDPBackend.MATH)
+
+    torch.testing.assert_close(actual, expected, rtol=1e-3, atol=1e-5)
+    assert unfused_bytes <= fused_bytes
 
 
 def test_an_accelerator_without_flash_attention_gets_no_grouped_heads(monkeypatch: pytest.MonkeyPatch) -> None:
