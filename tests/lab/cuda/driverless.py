@@ -7,6 +7,7 @@ Triton's kernels are counted instead of launched, and `build` compiles them. All
 import ctypes
 import re
 import runpy
+from collections.abc import Sequence
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,11 +27,12 @@ from peers.models import attention
 from tests.lab.cuda.meter import Kernel, Meter, touched_bytes
 
 TARGETS = {
+    "sm_75": GPUTarget("cuda", 75, 32),
     "sm_86": GPUTarget("cuda", 86, 32),
     "sm_120": GPUTarget("cuda", 120, 32),
     "gfx1100": GPUTarget("hip", "gfx1100", 32),
 }
-_RTX_3060 = SimpleNamespace(
+RTX_3060 = SimpleNamespace(
     name="NVIDIA GeForce RTX 3060",
     major=8,
     minor=6,
@@ -44,7 +46,13 @@ _RTX_3060 = SimpleNamespace(
     L2_cache_size=3 * 2**20,
     shared_memory_per_block_optin=101376,
 )
-"""The card that Inductor writes its kernels for."""
+"""The card that Inductor writes its kernels for, by default."""
+T4 = SimpleNamespace(
+    **vars(RTX_3060)
+    | {"name": "Tesla T4", "major": 7, "minor": 5, "multi_processor_count": 40, "total_memory": 15 * 2**30}
+    | {"max_threads_per_multi_processor": 1024, "L2_cache_size": 4 * 2**20, "shared_memory_per_block_optin": 65536}
+)
+"""The card of free notebooks, which has neither bf16 nor FlashAttention."""
 _NO_CONTEXT = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p, ctypes.c_int8)(lambda hooks, index: False)
 _VTABLE = (ctypes.c_void_p * 96)()
 
@@ -53,13 +61,13 @@ SOURCES: dict[str, str] = {}
 """The source of each kernel that Inductor has written, with its name."""
 
 
-def install() -> None:
-    """Patch torch to work without a GPU.
+def install(card: SimpleNamespace = RTX_3060) -> None:
+    """Patch torch to work without a GPU, as if it had this one.
 
     This cannot be undone, and the process must end with `os._exit`, before torch's destructors run.
     """
     _allow_backward()
-    _replace_driver()
+    _replace_driver(card)
     _replace_launches()
 
 
@@ -80,23 +88,38 @@ def _allow_backward() -> None:
     torch.autograd.set_multithreading_enabled(False)  # the engine has no thread for a missing card
 
 
-def _replace_driver() -> None:
+def _replace_driver(card: SimpleNamespace) -> None:
+    capability = 10 * card.major + card.minor
+    from_ampere = card.major >= 8
     for owner in (torch.cuda, CudaInterface, CudaInterface.Worker):
-        _stub(owner, get_device_properties=_RTX_3060, current_device=0, set_device=None, is_bf16_supported=True)
-    _stub(CudaInterface, is_available=True, get_compute_capability=86)
-    _stub(torch.cuda, _lazy_init=None, get_rng_state=None, set_rng_state=None, get_device_capability=(8, 6))
+        _stub(owner, get_device_properties=card, current_device=0, set_device=None, is_bf16_supported=from_ampere)
+    _stub(CudaInterface, is_available=True, get_compute_capability=capability)
+    _stub(torch.cuda, _lazy_init=None, get_rng_state=None, set_rng_state=None)
+    _stub(torch.cuda, get_device_capability=(card.major, card.minor))
     _stub(torch.cuda, set_per_process_memory_fraction=None, is_current_stream_capturing=False)
     _stub(torch.cuda, current_stream=Mock(), stream=nullcontext(), _DeviceGuard=nullcontext())
     _stub(torch.cuda.amp.common, amp_definitely_not_available=False)
     _stub(torch.accelerator, synchronize=None)
     _stub(torch._C, _cuda_getCurrentRawStream=0)
     _stub(triton_helpers, set_driver_to_gpu=None)  # generated modules call it when they are loaded
-    _stub(attention, has_varlen=True)  # its trial needs values
+    _stub(attention, has_varlen=from_ampere)  # its trial needs values
+    if not from_ampere:
+        torch.nn.functional.scaled_dot_product_attention = _efficient_attention
     torch.cuda.Stream = Mock
     torch.Tensor.pin_memory = lambda self: self
     device._held_and_total = lambda card: (0, card.memory_bytes)
-    triton.runtime.driver.set_active(SimpleNamespace(get_current_target=lambda: TARGETS["sm_86"]))
+    triton.runtime.driver.set_active(SimpleNamespace(get_current_target=lambda: TARGETS[f"sm_{capability}"]))
     torch.utils._triton.has_triton.cache_clear()
+
+
+def _efficient_attention(
+    query: Any, key: Any, value: Any, mask: Any = None, *, is_causal: bool = False, scale: float, enable_gqa: bool
+) -> Any:
+    """Stand in for torch's choice of a kernel, which asks the driver. A T4 has only this fused one."""
+    assert query.dtype != torch.bfloat16 and not enable_gqa, "a T4 would keep all scores"
+    assert mask is None, "the lab's sequences are single documents"
+    kernel = torch.ops.aten._scaled_dot_product_efficient_attention
+    return kernel(query, key, value, None, compute_log_sumexp=True, is_causal=is_causal, scale=scale)[0]
 
 
 def _replace_launches() -> None:
@@ -132,13 +155,13 @@ def _make_counting_kernel(_: Any, name: str, source: str, device_str: str = "cud
     return SimpleNamespace(run=run)
 
 
-def build(folder: Path) -> dict[str, int]:
+def build(folder: Path, targets: Sequence[str]) -> dict[str, int]:
     """Compiles all kernels so far to machine code, with one block size each. Returns their number by target."""
 
     def undecorated(**named: Any) -> Any:
         return lambda kernel: (kernel, named["triton_meta"])
 
-    counts = dict.fromkeys(TARGETS, 0)
+    counts = dict.fromkeys(targets, 0)
     for number, (source, name) in enumerate(SOURCES.items()):
         path = folder / f"kernel{number}.py"
         path.write_text(source)
@@ -150,7 +173,8 @@ def build(folder: Path) -> dict[str, int]:
             for argument in kernel.arg_names
             if argument.isupper()
         }
-        for title, target in TARGETS.items():
+        for title in targets:
+            target = TARGETS[title]
             compiled = triton.compile(ASTSource(kernel, meta["signature"], meta["constants"] | blocks), target=target)
             assert compiled.asm["cubin" if target.backend == "cuda" else "hsaco"]
             counts[title] += 1

@@ -76,7 +76,7 @@ def step_of(case: Case) -> Generator[InnerStep]:
         if case.memory_mode == "float32":
             with torch.device("cuda"):
                 fake_weights(model)
-        options = StepOptions(memory_mode=case.memory_mode, boundary=0, frozen=weights)
+        options = StepOptions(memory_mode=case.memory_mode, precision=case.precision, boundary=0, frozen=weights)
         yield InnerStep(model, replace(run.training, recipe=recipe), card, options)
 
 
@@ -99,7 +99,8 @@ def count(case: Case) -> Counts:
         accumulator.setting = case.setting
         step.make_states()
         if case.is_compiled:
-            _compile(step)
+            outcome = compile_step(step)
+            assert outcome == "steps are compiled", outcome
         accumulator.autocast = marking(accumulator.autocast)
         step.updater.step = marking(step.updater.step)
         METER.reset()
@@ -115,8 +116,11 @@ def count(case: Case) -> Counts:
     return counts
 
 
-def _compile(step: InnerStep) -> None:
-    """Leaves out the search and the timing, which mean nothing here. Cases share compiled code, to save minutes."""
+def compile_step(step: InnerStep) -> str:
+    """Return the trainer's sentence on compiling. This leaves out the search and the timing, which mean nothing here.
+
+    Cases share compiled code, to save minutes.
+    """
     step.compiler._shape = step.accumulator.micro_batch, step.training.sequence_length + 1
     layer = type(step.model.get_decoder().layers[0]).forward.__code__
     variants = len(_debug_get_cache_entry_list(layer))
@@ -134,4 +138,4 @@ def _compile(step: InnerStep) -> None:
         outcome = step.compile()
     # Under an adapter the first layer differs, since its input needs no gradient.
     assert len(_debug_get_cache_entry_list(layer)) <= variants + 2, "equal layers do not share their code"
-    assert outcome == "steps are compiled", outcome
+    return outcome
