@@ -166,6 +166,8 @@ def _build_step(name: str, charter: Charter, device: Device) -> InnerStep:
         device_bytes=device.memory_bytes,
         device_free_bytes=device.free_bytes or 0,
         has_bf16="bf16" in device.precisions,
+        has_fp16="fp16" in device.precisions,
+        is_integrated=device.is_integrated,
         memory_bytes=free_bytes,
     )
     needed_bytes = needs_of(charter, setup).trainer_bytes

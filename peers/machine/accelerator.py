@@ -21,6 +21,7 @@ Kind = str
 DeviceChoice = str
 """A `Kind`, or "auto"."""
 Precision = Literal["fp32", "bf16", "fp16"]
+PrecisionChoice = Literal["auto", "fp32", "bf16", "fp16"]
 Split = Literal["auto", "whole", "parts"]
 """Whether each of several devices gets the whole model or a part of it."""
 FrozenFormat = Literal["bf16", "nf4"]
@@ -52,7 +53,7 @@ class Device:
     name: str
     memory_bytes: int
     precisions: tuple[Precision, ...]
-    """The precisions that the device computes in hardware."""
+    """The precisions that the device computes in hardware, except for the slow ones."""
     count: int = 1
     """The number of devices. If they are unequal, the other fields describe what all of them have."""
     free_bytes: int | None = None
@@ -63,6 +64,10 @@ class Device:
     """The UUIDs of NVIDIA's cards, in the order in which ranks take them. Other devices have none."""
     warning: str = ""
     """Why a GPU of this machine stays idle, with the remedy, if that is the case."""
+    slow_precisions: tuple[Precision, ...] = ()
+    """The half precisions in which a trial has multiplied clearly slower than in float32."""
+    is_integrated: bool = False
+    """Whether this is an NVIDIA GPU without memory of its own, as in a DGX Spark."""
 
     @property
     def precision(self) -> Precision:
@@ -71,14 +76,23 @@ class Device:
             return "fp32"
         return next(precision for precision in PREFERRED if precision in self.precisions)
 
+    def require_precision(self, choice: PrecisionChoice) -> None:
+        """Raise DeviceError if the user has chosen a precision that this device lacks."""
+        offered = (*self.precisions, *self.slow_precisions)
+        if choice != "auto" and choice not in offered:
+            raise DeviceError(f"{self.name} does not compute in {choice}: choose {' or '.join(offered)}, or auto")
+
 
 def combine_devices(cards: Sequence[Device]) -> Device:
     """Describe several cards as one device, with their smallest memory and the precisions that all of them have."""
     known_free_bytes = [card.free_bytes for card in cards if card.free_bytes is not None]
     common_precisions: list[Precision] = []
-    for precision in cards[0].precisions:
+    slow_precisions: list[Precision] = []
+    for precision in (*cards[0].precisions, *cards[0].slow_precisions):
         if all(precision in card.precisions for card in cards):
             common_precisions.append(precision)
+        elif all(precision in (*card.precisions, *card.slow_precisions) for card in cards):
+            slow_precisions.append(precision)
     return Device(
         kind=cards[0].kind,
         name=" / ".join(dict.fromkeys(card.name for card in cards)),
@@ -87,6 +101,8 @@ def combine_devices(cards: Sequence[Device]) -> Device:
         count=len(cards),
         free_bytes=min(known_free_bytes, default=None),
         uuids=tuple(uuid for card in cards for uuid in card.uuids),
+        slow_precisions=tuple(slow_precisions),
+        is_integrated=any(card.is_integrated for card in cards),
     )
 
 

@@ -16,14 +16,16 @@ import platform
 import re
 import sys
 import tempfile
-from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import msgspec
 import torch
 
+from peers.machine import wddm
 from peers.machine.accelerator import Device, DeviceChoice, Precision, combine_devices, cpu
 from peers.machine.contention import REPORT_PREFIX
+from peers.machine.product_timing import find_slow_dtypes
 from swarm.clock import pause_s
 from swarm.errors import DeviceError
 from swarm.node.lifecycle.spawn import write_cause
@@ -65,18 +67,20 @@ def main() -> None:
     # Several cards would need NCCL, which Windows lacks. CUDA counts the fastest card first.
     card_count = 1 if desktop.IS_WINDOWS else torch.accelerator.device_count()
     try:
-        for index in range(max(1, card_count)):  # a build may have code for only some cards
-            with suppress(NoMemoryError):  # the driver works, and a trainer can wait for memory
-                probe(choice, index)
-        if choice == "cpu":
-            device = cpu()
-        else:
-            cards = [_describe_card(choice, index) for index in range(card_count)]
-            device = combine_devices(cards)
+        # Each card is started, because a build may have code for only some.
+        cards = [_probe_even_if_full(choice, index) for index in range(max(1, card_count))]
     except DeviceError as error:
         write_cause(error)
         sys.exit(1)
+    device = cpu() if choice == "cpu" else combine_devices(cards)
     print(msgspec.json.encode(device).decode())
+
+
+def _probe_even_if_full(kind: str, index: int) -> Device:
+    try:
+        return probe(kind, index)
+    except NoMemoryError:  # the driver works, and a trainer can wait for memory
+        return _describe_card(kind, index)
 
 
 def probe(choice: DeviceChoice = "auto", index: int | None = None) -> Device:
@@ -97,7 +101,8 @@ def probe(choice: DeviceChoice = "auto", index: int | None = None) -> Device:
     if choice not in ("auto", accelerator.type):
         raise DeviceError(f"torch is built for {accelerator.type}, not for {choice}")
     _compute_on(accelerator.type, index)
-    return _describe_card(accelerator.type, torch.accelerator.current_device_index())
+    card = _describe_card(accelerator.type, torch.accelerator.current_device_index())
+    return _set_slow_precisions_aside(card)
 
 
 def _compute_on(kind: str, index: int | None) -> None:
@@ -116,6 +121,22 @@ def _compute_on(kind: str, index: int | None) -> None:
         raise DeviceError(cause_of(error)) from None
 
 
+def _set_slow_precisions_aside(card: Device) -> Device:
+    """Time the half precisions of this process's card, and return the card as measured. Raises DeviceError."""
+    half_dtypes = [DTYPES[precision] for precision in card.precisions if precision != "fp32"]
+    try:
+        slow_dtypes = find_slow_dtypes(card.kind, half_dtypes)
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise DeviceError(cause_of(error)) from None
+        slow_dtypes = []  # a full card cannot be timed, so its own word counts
+    _empty_cache()
+
+    fast: list[Precision] = [precision for precision in card.precisions if DTYPES[precision] not in slow_dtypes]
+    slow: list[Precision] = [precision for precision in card.precisions if DTYPES[precision] in slow_dtypes]
+    return replace(card, precisions=tuple(fast), slow_precisions=tuple(slow))
+
+
 def _describe_card(kind: str, index: int) -> Device:
     module: Any = torch.get_device_module(kind)
     name = module.get_device_name(index) if hasattr(module, "get_device_name") else f"{kind} {platform.machine()}"
@@ -128,9 +149,19 @@ def _describe_card(kind: str, index: int) -> Device:
         precisions.append("fp16")
 
     free_bytes, total_bytes = memory_info(kind, index)
-    is_nvidia = kind == "cuda" and not torch.version.hip
-    uuids = (str(module.get_device_properties(index).uuid),) if is_nvidia else ()
-    return Device(kind, name, total_bytes, tuple(precisions), free_bytes=free_bytes, uuids=uuids)
+    card = Device(kind, name, total_bytes, tuple(precisions), free_bytes=free_bytes)
+    if not _is_nvidia(kind):
+        return card
+    properties = module.get_device_properties(index)
+    return replace(card, uuids=(str(properties.uuid),), is_integrated=_is_integrated(properties))
+
+
+def _is_nvidia(kind: str) -> bool:
+    return kind == "cuda" and not torch.version.hip
+
+
+def _is_integrated(properties: Any) -> bool:
+    return bool(getattr(properties, "is_integrated", False))
 
 
 def _has_half_precisions(kind: str, index: int) -> tuple[bool, bool]:
@@ -167,13 +198,23 @@ def memory_info(kind: str, index: int | None = None) -> tuple[int | None, int]:
     if kind == "mps":  # it shares the host's memory
         return None, torch.mps.recommended_max_memory()
     try:
-        return torch.accelerator.get_memory_info(index)
+        free_bytes, total_bytes = torch.accelerator.get_memory_info(index)
     except RuntimeError as error:  # from Intel's integrated GPUs, and from a card that is too full for a context
         module: Any = torch.get_device_module(kind)
         if not hasattr(module, "get_device_properties"):
             raise DeviceError(f"the backend {kind} does not tell the size of its memory: {error}") from None
         free_bytes = 0 if is_out_of_memory(error) else None
         return free_bytes, module.get_device_properties(index).total_memory
+
+    if not _is_nvidia(kind):
+        return free_bytes, total_bytes
+    properties: Any = torch.cuda.get_device_properties(index)
+    if _is_integrated(properties):  # it shares the host's memory too, and CUDA would count the page cache as used
+        return None, total_bytes
+    wddm_free_bytes = wddm.free_bytes(str(properties.uuid))
+    if wddm_free_bytes is not None:
+        free_bytes = min(free_bytes, wddm_free_bytes)
+    return free_bytes, total_bytes
 
 
 def wait_for(device: Device) -> None:
@@ -230,6 +271,10 @@ def _unwrap(error: BaseException) -> BaseException:
 def release_memory() -> None:
     """Free the memory of a failed attempt, so that a smaller one can use it."""
     gc.collect()
+    _empty_cache()
+
+
+def _empty_cache() -> None:
     if torch.accelerator.is_available():
         module: Any = torch.get_device_module(torch.accelerator.current_accelerator())
         empty_cache = getattr(module, "empty_cache", torch.accelerator.empty_cache)

@@ -84,13 +84,14 @@ def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
 
     Raises:
         DeviceError: something is too small. The message says what would help.
-        UsageError: the upload limit is too low, or the memory mode is not available.
+        UsageError: the upload limit is too low, or the memory mode or the precision is not available.
     """
     try:
         charter = files.read(charter_path).charter
     except CharterError:
         return []  # the node reports the error
     _check_memory_mode(charter, planned.setup)
+    _check_precision(charter, planned.setup)
     needs = planned.needs(charter)
     if 0 < planned.upload_bps < needs.min_link_bps:
         minimum = format_mbit_s(needs.min_link_bps)
@@ -163,11 +164,22 @@ def _check_memory_mode(charter: Charter, setup: TrainerSetup) -> None:
         reason = "does not work with differential privacy, which the policy demands"
     elif setup.found_kind == "mps":
         reason = "saves nothing on a Mac, whose GPU has no memory of its own"
+    elif setup.is_integrated:
+        reason = "saves nothing on a GPU that has no memory of its own"
     elif setup.on_accelerator:
         reason = "needs a chain of layers, and the layers of this model take more than the output of the one before"
     else:
         reason = "passes layers through an accelerator, and the CPU trains here"
     raise UsageError(f"--memory-mode {setup.memory_mode} {reason}: leave it out")
+
+
+def _check_precision(charter: Charter, setup: TrainerSetup) -> None:
+    """Raise UsageError if `--precision` names one in which this kind of training does not compute."""
+    if charter.model.is_adapter and setup.precision == "fp16":
+        raise UsageError("--precision fp16 is not for adapter runs, whose frozen weights may overflow it: leave it out")
+    if setup.is_private and not charter.model.is_adapter and setup.precision in ("bf16", "fp16"):
+        reason = "differential privacy trains all weights in fp32"
+        raise UsageError(f"--precision {setup.precision} does not work here, because {reason}: leave it out")
 
 
 def describe_frozen(frozen_format: FrozenFormat) -> str:

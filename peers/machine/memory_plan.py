@@ -31,7 +31,7 @@ NODE_BYTES = 190 * 10**6
 USABLE_SHARE = 0.9
 """The share of any memory that a peer plans with, because an allocator cannot use all of it and other programs grow."""
 _ATTENTION_SCORE_BYTES = 6
-"""What a layer keeps for each attention score on MPS, which has no fused kernel for training."""
+"""What transformers' own attention keeps for each score on MPS, which has no fused kernel for training."""
 
 
 def available_memory_modes(charter: Charter, setup: TrainerSetup) -> tuple[MemoryMode, ...]:
@@ -40,7 +40,7 @@ def available_memory_modes(charter: Charter, setup: TrainerSetup) -> tuple[Memor
     wants_sharding = setup.split == "parts" and ranks_of(charter, setup) > 1  # "parts" asks for FSDP
     if not is_plain_training or not setup.is_built_in or wants_sharding:
         return ("float32",)
-    can_stream = setup.on_accelerator and setup.found_kind != "mps" and shape_of(charter.model).is_streamable
+    can_stream = setup.on_accelerator and not setup.has_unified_memory and shape_of(charter.model).is_streamable
     return ("float32", "lean", "streamed") if can_stream else ("float32", "lean")
 
 
@@ -90,7 +90,7 @@ def _modes_for_accelerator(
 def _fits_without_checkpointing(charter: Charter, setup: TrainerSetup, peak: PeakMemory) -> bool:
     """Return whether the accelerator can hold all activations of one sequence on top of `peak`."""
     shape = shape_of(charter.model)
-    activation_bytes = uncheckpointed_extra_bytes(shape, charter.training.sequence_length)
+    activation_bytes = uncheckpointed_extra_bytes(shape, charter.training.sequence_length, setup.planned_precision)
     activation_bytes += shape.layers * _attention_scores_bytes(charter, setup)
     free_bytes = min(setup.device_bytes, free_device_bytes(setup))
     return peak.accelerator_bytes + activation_bytes <= USABLE_SHARE * free_bytes
@@ -106,6 +106,8 @@ def choose_adapter_layout(charter: Charter, setup: TrainerSetup) -> AdapterLayou
     formats: tuple[FrozenFormat, ...] = ("bf16", "nf4") if setup.frozen == "auto" else (setup.frozen,)
     # On a CPU bf16 only halves the time, which is not worth the loss that it causes in models of another type.
     uses_bf16 = setup.has_bf16 and (setup.on_accelerator or charter.model.dtype == "bfloat16")
+    if setup.precision != "auto":
+        uses_bf16 = setup.precision == "bf16"
     precision = "bf16" if uses_bf16 else "fp32"
     # An accelerator is planned with checkpointing, because its trainer finds out by trial whether it can do without.
     checkpointing_options = (True,) if setup.on_accelerator else (False, True)
@@ -122,9 +124,9 @@ def _adapter_fits(charter: Charter, setup: TrainerSetup, layout: AdapterLayout) 
     peak = trainer_memory.adapter_peak(charter, setup, layout)
     if peak.accelerator_bytes > _usable_device_bytes(setup):
         return False
-    if setup.on_accelerator and setup.found_kind != "mps":
+    if setup.on_accelerator and not setup.has_unified_memory:
         return True
-    # On a CPU or a Mac, everything is in host memory.
+    # On a CPU or with unified memory, everything is in host memory.
     node_bytes = NODE_BYTES + footprint(charter, IN_MEMORY, has_trainer=True).memory_bytes
     return node_bytes + peak.host_bytes + peak.accelerator_bytes <= USABLE_SHARE * setup.memory_bytes
 
@@ -149,18 +151,18 @@ def _usable_device_bytes(setup: TrainerSetup) -> float:
 
 
 def _attention_scores_bytes(charter: Charter, setup: TrainerSetup) -> int:
-    """Return the size of one layer's attention scores for one sequence. Only MPS stores them."""
+    """Return the size of one layer's attention scores for one sequence. Only MPS may store them."""
     if setup.found_kind != "mps" or not setup.is_built_in:
         return 0
     return _ATTENTION_SCORE_BYTES * shape_of(charter.model).heads * charter.training.sequence_length**2
 
 
 def trainer_peak(charter: Charter, setup: TrainerSetup, memory_mode: MemoryMode) -> PeakMemory:
-    """Return the trainer's peak memory, including the peculiarities of a Mac."""
+    """Return the trainer's peak memory, including the peculiarities of a Mac and of unified memory."""
     host_bytes, accelerator_bytes = _generic_trainer_peak(charter, setup, memory_mode)
     accelerator_bytes += 2 * _attention_scores_bytes(charter, setup)  # the scores and their gradient
-    if setup.found_kind == "mps" and accelerator_bytes > 0:
-        # A Mac's GPU uses host memory, in which the driver has already been allowed for.
+    if setup.has_unified_memory and accelerator_bytes > 0:
+        # The GPU uses host memory, in which the driver has already been allowed for.
         host_bytes += accelerator_bytes - DRIVER_BYTES
     return PeakMemory(host_bytes, accelerator_bytes)
 

@@ -69,9 +69,15 @@ class Answer:
 class Nvml:
     """A connection to NVML for one thread. A query starts the child process if necessary, and `close` ends it."""
 
-    def __init__(self, root: Path = Path("/")) -> None:
-        """Prepare the connection. `root` is where the system's files are looked for."""
+    def __init__(self, root: Path = Path("/"), *, keeps_session: bool = False) -> None:
+        """Prepare the connection.
+
+        Args:
+            root: Where the system's files are looked for.
+            keeps_session: Whether NVML stays open between queries, which makes them faster, but keeps the cards awake.
+        """
         self._root = root
+        self._keeps_session = keeps_session
         self._worker: subprocess.Popen[bytes] | None = None
         self._killed: subprocess.Popen[bytes] | None = None
 
@@ -89,7 +95,7 @@ class Nvml:
         """
         since_us = round((unix_s() - _SAMPLE_WINDOW_S) * 1e6) if has_trainer else None
         # Under Windows' driver model, a process that only computes may be listed among those that draw graphics.
-        own_processes = psutil.Process().children(recursive=True) if desktop.IS_WINDOWS else []
+        own_processes = psutil.Process().children(recursive=True) if desktop.IS_WINDOWS and has_trainer else []
         own_pids = [process.pid for process in own_processes]
         return self._ask({"query": "loads", "uuids": uuids, "graphics_since_us": since_us, "own_pids": own_pids})
 
@@ -116,7 +122,8 @@ class Nvml:
                 self._worker = self._start()
             worker = self._worker
             assert worker.stdin is not None and worker.stdout is not None
-            os.write(worker.stdin.fileno(), msgspec.json.encode(request) + b"\n")
+            session = {"keeps_session": self._keeps_session}
+            os.write(worker.stdin.fileno(), msgspec.json.encode(request | session) + b"\n")
             if not wait_for_pipe(worker.stdout.fileno(), TIMEOUT_S):
                 self.close()
                 return timed_out

@@ -1,12 +1,14 @@
 """The child process in which NVML, the management library of NVIDIA's driver, runs. `peers.machine.nvml` starts it.
 
-It reads one JSON request a line and answers each with one line, until its input ends. NVML is shut down after every
-request, because an open session keeps a laptop's card awake and keeps the driver's modules from being reloaded.
+It reads one JSON request a line and answers each with one line, until its input ends. Unless a request says otherwise,
+NVML is shut down after it, because an open session keeps a laptop's card awake and keeps the driver's modules from
+being reloaded.
 """
 
 import json
 import sys
 from collections import defaultdict
+from functools import cache
 from statistics import mean
 from typing import Any
 
@@ -26,6 +28,8 @@ def main() -> None:
 def answer(request: Json) -> Json:
     """Return the fields of `nvml.Answer` for one request."""
     try:
+        if request["keeps_session"]:
+            _open_lasting_session()
         pynvml.nvmlInit()
         try:
             if request["query"] == "cards":
@@ -36,6 +40,12 @@ def answer(request: Json) -> Json:
             pynvml.nvmlShutdown()
     except pynvml.NVMLError as error:
         return {"error": str(error), "problem": _problem(error)}
+
+
+@cache
+def _open_lasting_session() -> None:
+    """Open a session that ends with this process. NVML counts its sessions, so further ones cost nothing."""
+    pynvml.nvmlInit()
 
 
 def _problem(error: Any) -> str:

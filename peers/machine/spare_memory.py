@@ -21,13 +21,13 @@ from swarm.charter.manifest import Charter
 def headroom_bytes(charter: Charter, setup: TrainerSetup) -> int:
     """Return the accelerator memory that the trainer should leave free.
 
-    On a machine that its owner also uses, this is up to a tenth of the device. A Mac's GPU uses host memory, so there
+    On a machine that its owner also uses, this is up to a tenth of the device. With unified memory, as in a Mac,
     it also includes whatever the host cannot spare.
     """
     memory_mode = choose_memory_mode(charter, setup)
     left_bytes = free_device_bytes(setup) - trainer_peak(charter, setup, memory_mode).accelerator_bytes
     headroom = 0
-    if setup.found_kind == "mps":
+    if setup.has_unified_memory:
         spare_bytes = max(0, spare_memory_bytes(charter, setup, memory_mode))
         headroom = max(headroom, left_bytes - spare_bytes)
     if setup.is_shared:

@@ -35,6 +35,11 @@ _MUON_COPIES = 6
 """The number of float32 copies of one stack that suffice for its step."""
 
 
+def element_bytes(precision: Precision) -> int:
+    """Return the size of one element in a precision."""
+    return FLOAT_BYTES if precision == "fp32" else HALF_BYTES
+
+
 def on_cpu_bytes(shape: DecoderShape, tokens: int) -> int:
     """Return the memory of a float32 pass that keeps all activations and logits."""
     floats_per_token = shape.layers * shape.layer_activations + _KEPT_LOGITS * shape.vocabulary
@@ -42,34 +47,39 @@ def on_cpu_bytes(shape: DecoderShape, tokens: int) -> int:
     return FLOAT_BYTES * tokens * floats_per_token + all_recurrent_bytes
 
 
-def min_unsharded_bytes(shape: DecoderShape, length: int) -> int:
+def min_unsharded_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
     """Return the memory for one sequence on a device that has the whole model in float32."""
     # The layer that is being recomputed has its activations, and half-precision copies of its weights and gradients.
-    activation_bytes = HALF_BYTES * length * shape.layer_activations + recurrent_bytes(shape, length, HALF_BYTES)
+    # In fp32 it has only its new gradients, which take as much as those copies.
+    activation_bytes = _layer_activation_bytes(shape, length, precision)
     copy_bytes = _HALF_WEIGHT_AND_GRADIENT_BYTES * shape.layer_parameters
     return _backward_peak_bytes(shape, length, gradient_bytes=FLOAT_BYTES, layer_bytes=activation_bytes + copy_bytes)
 
 
-def uncheckpointed_extra_bytes(shape: DecoderShape, length: int) -> int:
+def uncheckpointed_extra_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
     """Return what one sequence needs on top of `min_unsharded_bytes` if activation checkpointing is turned off.
 
-    Every layer then keeps its activations and a half-precision copy of its weights until the backward pass.
+    Every layer then keeps its activations and any half-precision copy of its weights until the backward pass.
     """
-    token_bytes = HALF_BYTES * shape.layer_activations + FLOAT_BYTES * shape.layer_float32_activations
-    layer_bytes = length * token_bytes + HALF_BYTES * shape.layer_parameters
+    matmul_element_bytes = element_bytes(precision)
+    token_bytes = matmul_element_bytes * shape.layer_activations + FLOAT_BYTES * shape.layer_float32_activations
+    copy_bytes = 0 if precision == "fp32" else HALF_BYTES * shape.layer_parameters
+    layer_bytes = length * token_bytes + copy_bytes
 
     # One layer's activations are needed even with checkpointing.
     extra_layers = max(0, shape.layers - 1)
     extra_recurrent_layers = max(0, shape.recurrent.count - 1)
-    return extra_layers * layer_bytes + extra_recurrent_layers * recurrent_bytes(shape, length, HALF_BYTES)
+    return extra_layers * layer_bytes + extra_recurrent_layers * recurrent_bytes(shape, length, matmul_element_bytes)
 
 
-def min_sharded_bytes(shape: DecoderShape, length: int, ranks: int) -> int:
+def min_sharded_bytes(shape: DecoderShape, length: int, ranks: int, precision: Precision) -> int:
     """Return the memory for one sequence on one rank under FSDP.
 
-    FSDP all-gathers each layer's weights in half precision, and reduce-scatters its gradient in float32.
+    FSDP all-gathers each layer's weights in half precision, and reduce-scatters its gradient in float32. Passes
+    in fp32 take at most twice as much.
     """
-    return round(max(_sharded_passes_bytes(shape, length), _sharded_embedding_bytes(shape, ranks)))
+    half_precision_bytes = max(_sharded_passes_bytes(shape, length), _sharded_embedding_bytes(shape, ranks))
+    return round(half_precision_bytes * element_bytes(precision) / HALF_BYTES)
 
 
 def _sharded_passes_bytes(shape: DecoderShape, length: int) -> int:
@@ -143,11 +153,15 @@ def layer_inputs_bytes(shape: DecoderShape, length: int) -> int:
 
 def _lean_layer_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
     """Return the memory for computing one layer whose weights are stored in bf16."""
-    matmul_element_bytes = FLOAT_BYTES if precision == "fp32" else HALF_BYTES
-    values = length * shape.layer_activations
-    if precision != "bf16":
-        values += 2 * shape.layer_parameters  # converted copies of its weights and their gradients
-    return matmul_element_bytes * values + recurrent_bytes(shape, length, matmul_element_bytes)
+    # Any other precision needs converted copies of its weights and their gradients.
+    copy_bytes = 0 if precision == "bf16" else 2 * element_bytes(precision) * shape.layer_parameters
+    return _layer_activation_bytes(shape, length, precision) + copy_bytes
+
+
+def _layer_activation_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
+    matmul_element_bytes = element_bytes(precision)
+    ordinary_bytes = matmul_element_bytes * length * shape.layer_activations
+    return ordinary_bytes + recurrent_bytes(shape, length, matmul_element_bytes)
 
 
 def recurrent_bytes(shape: DecoderShape, tokens: int, matmul_element_bytes: int) -> int:

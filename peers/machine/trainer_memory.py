@@ -79,6 +79,10 @@ class TrainerSetup(TrainerOptions):
     """Whether the machine's owner also uses it, and takes priority."""
     has_bf16: bool = True
     """Whether the device computes bf16 in hardware, which decides the precision of the passes."""
+    has_fp16: bool = True
+    """The same for fp16, which is the second choice."""
+    is_integrated: bool = False
+    """Whether the accelerator is an NVIDIA GPU without memory of its own."""
     memory_bytes: int = 0
     """The host memory that the peer may take, or 0 if unknown. It decides where vectors go, and how a CPU trains."""
 
@@ -86,6 +90,20 @@ class TrainerSetup(TrainerOptions):
     def is_built_in(self) -> bool:
         """Whether the built-in trainer runs on this machine."""
         return self.has_trainer and not (self.own_trainer or self.is_gateway)
+
+    @property
+    def has_unified_memory(self) -> bool:
+        """Whether the accelerator uses the host's memory, as in a Mac or a DGX Spark."""
+        return self.found_kind == "mps" or self.is_integrated
+
+    @property
+    def planned_precision(self) -> Precision:
+        """The precision in which a trainer of all weights begins."""
+        if self.precision != "auto":
+            return self.precision
+        if self.on_accelerator and self.has_bf16:
+            return "bf16"
+        return "fp16" if self.on_accelerator and self.has_fp16 else "fp32"
 
     @property
     def ranks(self) -> int:
@@ -176,9 +194,9 @@ def _float32_step_bytes(charter: Charter, setup: TrainerSetup, *, is_sharded: bo
     shape = shape_of(charter.model)
     ranks = ranks_of(charter, setup)
     if is_sharded:
-        step_bytes = step_memory.min_sharded_bytes(shape, training.sequence_length, ranks)
+        step_bytes = step_memory.min_sharded_bytes(shape, training.sequence_length, ranks, setup.planned_precision)
     else:
-        step_bytes = step_memory.min_unsharded_bytes(shape, training.sequence_length)
+        step_bytes = step_memory.min_unsharded_bytes(shape, training.sequence_length, setup.planned_precision)
 
     # Default hyperparameters get torch's unfused AdamW, whose step makes a float32 copy of one of its two moments.
     has_unfused_adamw = training.mode == "diloco" and training.recipe == Recipe() and setup.inner_state == "full"
@@ -195,7 +213,7 @@ def lean_peak(charter: Charter, setup: TrainerSetup) -> PeakMemory:
     shape = shape_of(charter.model)
     ranks = ranks_of(charter, setup)
     resident_bytes = lean_bytes(charter)
-    passes_bytes = step_memory.min_lean_bytes(shape, charter.training.sequence_length, _precision(setup))
+    passes_bytes = step_memory.min_lean_bytes(shape, charter.training.sequence_length, setup.planned_precision)
     step_bytes = max(passes_bytes, _lean_optimizer_bytes(charter, setup))
     # To vote on a proposed model, the trainer loads that model and sets its own weights aside. On a CPU this takes no
     # extra memory, because it can put them where their gradients were.
@@ -217,7 +235,7 @@ def streamed_peak(charter: Charter, setup: TrainerSetup) -> PeakMemory:
     # There is a buffer for one layer in each direction, and rounding up to a power of two may double them.
     pinned_bytes = min(_MAX_PINNED_BYTES, 4 * HALF_BYTES * shape.layer_parameters) + _PIECE_PINNED_BYTES
     host_bytes = _TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + lean_bytes(charter) + copy_bytes + pinned_bytes
-    passes_bytes = step_memory.min_streamed_bytes(shape, charter.training.sequence_length, _precision(setup))
+    passes_bytes = step_memory.min_streamed_bytes(shape, charter.training.sequence_length, setup.planned_precision)
     return PeakMemory(host_bytes, DRIVER_BYTES + max(passes_bytes, _lean_optimizer_bytes(charter, setup)))
 
 
@@ -225,12 +243,6 @@ def lean_bytes(charter: Charter) -> int:
     """Return the size of the weights, gradients and optimizer state in the lean and streamed modes."""
     state_bytes = inner_state_bytes(charter, TrainerSetup(), "lean")
     return round((_LEAN_WEIGHT_BYTES + HALF_BYTES + state_bytes) * charter.model.parameters)
-
-
-def _precision(setup: TrainerSetup) -> Precision:
-    if not setup.on_accelerator:
-        return "fp32"
-    return "bf16" if setup.has_bf16 else "fp16"
 
 
 def _muon_bytes(shape: DecoderShape) -> int:
@@ -262,7 +274,7 @@ def adapter_peak(charter: Charter, setup: TrainerSetup, layout: AdapterLayout) -
 
     sequences = 1 if layout.uses_checkpointing else cpu_micro_batch(training, is_adapter=True)
     tokens = sequences * training.sequence_length
-    matmul_element_bytes = FLOAT_BYTES if layout.precision == "fp32" else HALF_BYTES
+    matmul_element_bytes = step_memory.element_bytes(layout.precision)
     step_bytes = adapter_memory.adapter_passes_bytes(
         shape, tokens, matmul_element_bytes, uses_checkpointing=layout.uses_checkpointing
     )

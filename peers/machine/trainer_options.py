@@ -7,12 +7,13 @@ from typing import Annotated, Literal
 
 import typer
 
-from peers.machine.accelerator import Frozen, MemoryModeChoice, Split, States
+from peers.machine.accelerator import Frozen, MemoryModeChoice, PrecisionChoice, Split, States
 
 _option = partial(typer.Option, rich_help_panel="Trainer")
 _MEMORY_MODE_HELP = (
     "float32; lean: bf16, 8-bit states; streamed: layers pass through the GPU; auto: the fastest that fits."
 )
+_PRECISION_HELP = "Of the forward and backward passes; auto: 16 bits where a GPU is fast, finite and accurate in them."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +35,7 @@ class TrainerOptions(MachineOptions):
 
     seed: Annotated[int, _option(help="Seed of the order in which data is drawn.", min=0, rich_help_panel="Data")] = 0
     memory_mode: Annotated[MemoryModeChoice, _option(help=_MEMORY_MODE_HELP, metavar="MODE")] = "auto"
+    precision: Annotated[PrecisionChoice, _option(help=_PRECISION_HELP)] = "auto"
     split: Annotated[Split, _option(help="whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
     inner_state: Annotated[States, _option(help="Precision of AdamW's state in float32 mode.")] = "full"
     frozen: Annotated[Frozen, _option(help="The frozen weights of an adapter run; auto: bf16 if that fits.")] = "auto"

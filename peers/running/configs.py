@@ -82,6 +82,7 @@ def trainer_config(
 
     visible = _paths_visible_to_trainer(options, adopted, command)
     device = find("cpu" if options.no_trainer or options.cluster else options.device, visible)
+    device.require_precision(options.precision)
     # In the memory mode "streamed", which is for a model that does not fit on the GPU, the trainer uses one device.
     wanted_devices = 1 if options.memory_mode == "streamed" else options.devices
     ranks = devices_to_use(device, wanted_devices, is_own_script=bool(command))
@@ -100,6 +101,8 @@ def trainer_config(
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         has_bf16="bf16" in device.precisions,
+        has_fp16="fp16" in device.precisions,
+        is_integrated=device.is_integrated,
         memory_bytes=resources.planned_bytes or cpu().memory_bytes,
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),

@@ -340,8 +340,8 @@ def _describe_skipped_steps(event: events.StepsSkipped) -> StyledLine:
         return f"{event.steps} inner steps left out so far: their loss or gradient was no finite number", "yellow"
     text = (
         f"{event.in_a_row} inner steps in a row had a loss or gradient that is no finite number, so nothing is learnt "
-        "here: start this peer again; if that does not help, the charter's inner_lr is too high for this model, or the "
-        "device is broken (try --device cpu)"
+        "here: start this peer again, on a GPU with --precision fp32; if that does not help, the charter's inner_lr is "
+        "too high for this model, or the device is broken (try --device cpu)"
     )
     return text, "bold yellow"
 

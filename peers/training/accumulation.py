@@ -13,8 +13,8 @@ Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
 import math
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -116,6 +116,18 @@ class Accumulator:
     @compiled.setter
     def compiled(self, loss: Loss | None) -> None:
         self._compiled = None if loss is None else (loss, self.setting)
+
+    @contextmanager
+    def temporarily(self, precision: Precision, setting: Setting) -> Generator[None]:
+        """Make uncompiled passes in this precision and setting for the duration of the context."""
+        before = self.precision, self.setting, self._compiled, self._last_fitting_setting
+        self.precision = precision
+        self.setting = setting
+        self._compiled = None
+        try:
+            yield
+        finally:
+            self.precision, self.setting, self._compiled, self._last_fitting_setting = before
 
     def autocast(self) -> AbstractContextManager[object]:
         """Return the context in which a forward pass runs."""

@@ -174,6 +174,8 @@ def _adapt_to_device(
         device_free_bytes=free_bytes or 0,
         is_private=options.dp is not None,
         has_bf16="bf16" in device.precisions,
+        has_fp16="fp16" in device.precisions,
+        is_integrated=device.is_integrated,
         memory_bytes=options.memory_bytes or device.memory_bytes,
     )
     if setup.on_accelerator:

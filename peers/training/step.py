@@ -12,6 +12,8 @@ accumulator first shrinks these, down to one sequence with activation checkpoint
   optimizer state), and from there to `streamed` (the model stays in host memory, and its layers visit the device).
 - An *adapter run*, which trains only LoRA matrices, quantises its frozen weights to the 4-bit format NF4.
 
+On an accelerator, the passes begin in 16 bits, and move to float32 if the model needs that (`precision_guard.py`).
+
 Parameters stay the same objects, and so do the optimizer's `state` and `param_groups`.
 
 To run on fake tensors, pass a device of the kind "cpu" with a card's memory, a `precision`, and `Ranks(0, count)` over
@@ -55,6 +57,7 @@ from peers.training.lean.stepping import PLAIN_TERMS
 from peers.training.lean.weights import make_lean
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.onednn import with_faster_linears
+from peers.training.precision_guard import PrecisionGuard
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
 from peers.training.streamed.parts import NotStreamableError, check_chain, split_model
@@ -92,7 +95,7 @@ class StepOptions:
     trainer_options: TrainerOptions = field(default_factory=TrainerOptions)
     """The user's options."""
     precision: Precision | None = None
-    """The precision of the passes, by default the device's own choice."""
+    """The precision of the passes, which then never changes. By default, `trainer_options` decide."""
     boundary: int | None = None
     """The token that ends a document, if attention stays inside documents."""
     bos: int | None = None
@@ -105,6 +108,7 @@ class InnerStep:
     """A model on its device, with its loss and its inner optimizer. All ranks make the same calls.
 
     Attributes:
+        precision: The present precision of the passes.
         inner: The inner optimizer.
         accumulator: Computes a batch's gradients.
         updater: Applies them to the weights.
@@ -119,11 +123,13 @@ class InnerStep:
         device: Device,
         options: StepOptions = StepOptions(),
         on_change: Callable[[int, str], None] = lambda micro_batch, reason: None,
+        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         """Move the model to the device, and build its optimizer and its loss.
 
         Args:
             on_change: Called with the micro-batch and the reason whenever the passes change.
+            warn: Called with a sentence if a precision turns out not to suit the device or the model.
 
         Raises:
             NoMemoryError: The model does not fit. The same model may be passed again.
@@ -137,8 +143,12 @@ class InnerStep:
         self.rows = training.batch_size // options.ranks.count
         """This rank's number of sequences in each batch."""
         default_precision = device.precision if options.frozen is None else options.frozen.precision
-        self._precision: Precision = options.precision or default_precision
+        choice = options.precision or options.trainer_options.precision
+        self.precision: Precision = default_precision if choice == "auto" else choice
+        # FSDP fixes the precision in which it gathers layers, and a CPU cannot afford the guard's trials.
+        self._is_guarded = choice == "auto" and device.kind != "cpu" and not options.is_sharded
         self._on_change = on_change
+        self._warn = warn
         self._prepared_mode: MemoryMode | None = None
         """The memory mode for which the model and the passes are set up."""
         self._refusing_hook: Any = None
@@ -146,6 +156,9 @@ class InnerStep:
 
         keep_within_free(device)
         self._run_with_fallback(lambda: None)  # places the weights
+        if choice == "auto" and device.slow_precisions:
+            slow = " and ".join(device.slow_precisions)
+            warn(f"the trainer computes in {self.precision}, because {device.name} is slow in {slow}")
 
     @property
     def memory_mode(self) -> MemoryMode:
@@ -167,11 +180,7 @@ class InnerStep:
 
         def step() -> Tensor:
             self._make_states()
-            # If fp16 overflows, the batch is repeated with a smaller scale.
-            while True:
-                loss = self.accumulator.backward(tokens_BL)
-                if self.updater.step(loss):
-                    return loss
+            return self._guard.step(tokens_BL) if self._is_guarded else self._make_step(tokens_BL)
 
         return self._run_with_fallback(step)
 
@@ -199,6 +208,22 @@ class InnerStep:
         self.updater.make_states()
         if self.memory_mode == "streamed":
             make_gradients(trained_parameters(self.model))
+
+    def _make_step(self, tokens_BL: Tensor) -> Tensor:
+        # If fp16 overflows, the batch is repeated with a smaller scale.
+        while True:
+            loss = self.accumulator.backward(tokens_BL)
+            if self.updater.step(loss):
+                return loss
+
+    def _fall_back_to_float32(self, reason: str) -> None:
+        """Compute all further passes in float32. Any loss scaling stays on, where it does no harm."""
+        self.precision = "fp32"
+        self.accumulator.precision = "fp32"
+        self.accumulator.compiled = None
+        self.compiler = self._make_compiler()  # which will find that a trial is due
+        self._warn(f"the trainer computes in fp32 from now on, which is slower, because {reason}")
+        self.report(reason)
 
     # --- smaller forms of the weights ---------------------------------------------------------------------------------
 
@@ -286,7 +311,7 @@ class InnerStep:
 
         def move() -> None:
             if options.is_sharded:
-                shard(self.model, self.device.kind, self._precision, options.ranks)
+                shard(self.model, self.device.kind, self.precision, options.ranks)
             elif self.memory_mode == "float32":
                 self.model.to(self.device.kind)
             else:
@@ -328,7 +353,7 @@ class InnerStep:
 
         loss = self._make_training_loss()
         self.token_nats = self._make_loss(token_nats_for)
-        if self._is_plain_cpu and self._precision == "fp32":
+        if self._is_plain_cpu and self.precision == "fp32":
             loss = with_faster_linears(model, loss)
             self.token_nats = with_faster_linears(model, self.token_nats)
         if self.memory_mode == "streamed":
@@ -336,9 +361,13 @@ class InnerStep:
         else:
             self.accumulator = self._make_resident_accumulator(loss)
         self.updater = Updater(model, self.inner, training, self.device, self.accumulator.scaler, self.options.ranks)
-        shape = (self.rows, training.sequence_length + 1)
-        self.compiler = StepCompiler(self.accumulator, self._compiled_loss, model, self.device, shape)
+        self._guard = PrecisionGuard(model, self.accumulator, self.updater, self._make_step, self._fall_back_to_float32)
+        self.compiler = self._make_compiler()
         self._prepared_mode = self.memory_mode
+
+    def _make_compiler(self) -> StepCompiler:
+        shape = (self.rows, self.training.sequence_length + 1)
+        return StepCompiler(self.accumulator, self._compiled_loss, self.model, self.device, shape)
 
     def _make_resident_accumulator(self, loss: Loss) -> Accumulator:
         """Return the accumulator for a model that stays on its device."""
@@ -347,7 +376,7 @@ class InnerStep:
         is_lean = self.memory_mode == "lean"
         # In these two cases, only activation checkpointing makes the passes fit.
         is_adapter_short_of_memory = options.frozen is not None and options.frozen.uses_checkpointing and is_on_cpu
-        is_lean_in_fp32 = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
+        is_lean_in_fp32 = is_lean and self.precision == "fp32"  # autograd would keep a float32 copy of the model
 
         # Under FSDP each micro-batch gathers the model, so a few large ones with checkpointing are faster.
         if options.is_sharded or is_adapter_short_of_memory or is_lean_in_fp32:
@@ -361,7 +390,7 @@ class InnerStep:
             micro_batch = min(self.rows, 1)
         else:
             micro_batch = min(self.rows, cpu_micro_batch(self.training, is_adapter=options.frozen is not None))
-        return Accumulator(self.model, loss, self.device, micro_batch, self._on_change, self._precision, options.ranks)
+        return Accumulator(self.model, loss, self.device, micro_batch, self._on_change, self.precision, options.ranks)
 
     def _accelerator_micro_batch(self) -> int:
         """Return the micro-batch that divides a batch into the fewest equal passes of a worthwhile size."""
@@ -376,12 +405,12 @@ class InnerStep:
     def _make_streamed_accumulator(self, loss: Loss) -> Accumulator:
         shape = (self.rows, self.training.sequence_length)
         host_bytes = self.options.host_bytes
-        return StreamedAccumulator(self.model, loss, self.device, shape, self._on_change, self._precision, host_bytes)
+        return StreamedAccumulator(self.model, loss, self.device, shape, self._on_change, self.precision, host_bytes)
 
     def _compiled_loss(self) -> Loss:
         """Return a compiled loss for the accumulator's current setting."""
         micro_batch, is_checkpointing = self.accumulator.setting
-        has_spare_memory = not is_checkpointing and self._precision != "fp32" and self.options.frozen is None
+        has_spare_memory = not is_checkpointing and self.precision != "fp32" and self.options.frozen is None
         if has_spare_memory and micro_batch > 1:
             # Computing all logits at once saves a matrix product over computing them in pieces. When compiled and in 16
             # bits they take a third of their usual memory, so only a third of the sequences is budgeted for.
@@ -395,7 +424,7 @@ class InnerStep:
 
     def _summing_layers(self, micro_batch: int) -> Sequence[torch.nn.Module]:
         """Return the linear layers that may add straight into their gradients (`summing.py`), which needs cuBLAS."""
-        has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
+        has_cublas = self.device.kind == "cuda" and not torch.version.hip and self.precision == "bf16"
         # Such layers cannot round stochastically, which bf16 gradients need in a sum of many micro-batches.
         needs_stochastic_rounding = self.memory_mode != "float32" and self.rows > PLAIN_TERMS * micro_batch
         if not has_cublas or needs_stochastic_rounding:

@@ -268,15 +268,15 @@ def _make_step(context: TrainerContext, packed: PackedText) -> InnerStep:
     )
 
     def on_change(micro_batch: int, reason: str) -> None:
-        precision = context.device.precision if context.frozen is None else context.frozen.precision
-        context.report_set_up(precision, micro_batch, reason + ranks_note)
+        context.report_set_up(step.precision, micro_batch, reason + ranks_note)
 
     if context.frozen is not None and context.frozen.form == "nf4":
         context.end.send(Busy("the trainer quantises the frozen weights, which takes a CPU minutes"))
     training = context.charter.training
-    return context.run_when_memory_allows(
-        lambda: InnerStep(context.model, training, context.device, options, on_change)
+    step = context.run_when_memory_allows(
+        lambda: InnerStep(context.model, training, context.device, options, on_change, context.warn)
     )
+    return step
 
 
 def _usable_digests(context: TrainerContext) -> tuple[str, str]:

@@ -56,6 +56,8 @@ class Updater:
         self._is_finite: Tensor | bool = True
         """Whether the last step's loss and gradients were finite. It stays a tensor, since reading it would wait."""
         self._step_outcomes: list[Tensor | bool] = []
+        self._scale_before_batch: float | None = None
+        """The loss scale with which the current batch began, while that is repeated with smaller ones."""
 
     def make_states(self) -> None:
         """Allocate the optimizer's states if it has none, so that passes see the memory that is really left.
@@ -100,10 +102,25 @@ class Updater:
 
         # A finite loss with an infinite gradient means that fp16's loss scale was too large.
         has_overflowed = scale > 1 and not self._is_finite and math.isfinite(loss)
+        scale_before_batch = self._scale_before_batch or scale
         if has_overflowed:
+            self._scale_before_batch = scale_before_batch
             return False
+
+        self._scale_before_batch = None
+        if self._scaler.is_enabled() and not self._is_finite:
+            # No scale has helped, and a lower one would only make the gradients of later batches underflow.
+            self._scaler.update(scale_before_batch)
         self._step_outcomes.append(self._is_finite)
         return True
+
+    def has_made_last_step(self) -> bool:
+        """Return whether the last step was made, and not skipped. This waits for the device."""
+        return bool(self._is_finite)
+
+    def merge_repeated_step(self) -> None:
+        """Count the last two steps as one, because the second has repeated the batch of the first."""
+        del self._step_outcomes[-2]
 
     def pop_step_outcomes(self) -> list[bool]:
         """Return, for each step since the last call, whether it was made or skipped. This waits for the device."""

@@ -183,7 +183,7 @@ class RunProgress(Event, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class TrainerSetUp(Event, frozen=True, kw_only=True):
-    """The built-in trainer's device and settings. It is repeated if the micro-batch or the memory mode is lowered."""
+    """The built-in trainer's device and settings. It is repeated if its micro-batch, mode or precision changes."""
 
     device: str
     """The type of device as torch names it: "cpu", "cuda" (also for ROCm), "mps" or "xpu"."""

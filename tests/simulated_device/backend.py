@@ -18,7 +18,6 @@ from .driver import DRIVER
 from .machine import KIND
 from .streams import Event, Stream, synchronize_all, using
 
-_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _LIBRARIES: list[torch.library.Library] = []
 
 
@@ -86,7 +85,7 @@ def _device_module() -> ModuleType:
         current_device=lambda: 0,
         device=lambda index: nullcontext(),
         get_device_name=lambda index: DRIVER.machine.cards[index].name,
-        get_amp_supported_dtype=lambda: [_DTYPES[name] for name in DRIVER.card.precisions],
+        get_amp_supported_dtype=lambda: [kernels.HALF_DTYPES[name] for name in DRIVER.card.precisions],
         set_per_process_memory_fraction=lambda fraction: setattr(DRIVER, "fraction", fraction),
         empty_cache=DRIVER.empty_cache,
         synchronize=lambda device=None: synchronize_all(),
@@ -105,7 +104,7 @@ def _accelerator() -> dict[str, Any]:
     """Return the replacements for the functions `torch._C._accelerator_NAME`, by NAME."""
 
     def capability(index: int) -> dict[str, Any]:
-        half_precisions = [_DTYPES[name] for name in DRIVER.machine.cards[index].precisions]
+        half_precisions = [kernels.HALF_DTYPES[name] for name in DRIVER.machine.cards[index].precisions]
         return {"supported_dtypes": {torch.float32, *half_precisions}}
 
     def stats(index: int) -> dict[str, Any]:

@@ -4,6 +4,7 @@ Each storage on the device is backed by a CPU storage, called its host. An opera
 runs torch's CPU kernel, and wraps the results as device tensors again.
 """
 
+import time
 import warnings
 from collections.abc import Callable
 from functools import cache, partial
@@ -45,6 +46,10 @@ _COLLECTIVES = (
     *("allreduce_", "broadcast_", "allgather_", "_allgather_base_", "allgather_into_tensor_coalesced_"),
     *("_reduce_scatter_base_", "reduce_scatter_tensor_coalesced_", "alltoall_base_", "scatter_", "gather_", "barrier"),
 )
+HALF_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
+_TIMED_SHAPE = (1024, 1024)
+_FLOAT32_PRODUCT_S = 0.003
+_SLOW_PRODUCT_S = 0.015
 PRODUCTS: set[torch.dtype] = set()
 """The types in which this process has multiplied matrices."""
 
@@ -175,10 +180,22 @@ def _kernel_input(op: Any, value: Any) -> Any:
 
 def _into_new_tensor(op: Any, compute: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
     """Run an operator that changes none of its arguments, and returns one new tensor."""
-    result = compute(*_mapped(partial(_kernel_input, op), args), **kwargs)
+    inputs = _mapped(partial(_kernel_input, op), args)
+    if op is aten.mm.default and inputs[0].shape == _TIMED_SHAPE and args[0] is args[1] and not inputs[0][0].any():
+        return _on_card(_square_zeros(inputs[0]))
+    result = compute(*inputs, **kwargs)
     if op.overloadpacket in _PRODUCTS:
         PRODUCTS.add(result.dtype)
     return _on_card(result)
+
+
+def _square_zeros(zeros_NN: Tensor) -> Tensor:
+    """Take as long as this card would for the product that a peer times. The CPU's own speeds would be no GPU's."""
+    if zeros_NN.dtype == torch.float32:
+        time.sleep(_FLOAT32_PRODUCT_S)
+    elif zeros_NN.dtype in [HALF_DTYPES[name] for name in DRIVER.card.slow_precisions]:
+        time.sleep(_SLOW_PRODUCT_S)
+    return zeros_NN.clone()
 
 
 def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:

@@ -30,6 +30,8 @@ class Card:
     memory_bytes: int = 2**33
     precisions: Sequence[str] = ("bf16", "fp16")
     """Besides float32."""
+    slow_precisions: Sequence[str] = ()
+    """Those of them in which it multiplies slower than in float32."""
     has_float64: bool = True
     pinnable_bytes: int = 2**30
     """The host memory that its driver pins for one process."""

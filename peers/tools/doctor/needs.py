@@ -49,6 +49,8 @@ def plan_here(state: Path, choice: DeviceChoice = "auto", granted_bytes: int | N
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         has_bf16="bf16" in device.precisions,
+        has_fp16="fp16" in device.precisions,
+        is_integrated=device.is_integrated,
         memory_bytes=resources.planned_bytes or cpu().memory_bytes,
     )
     return PlannedPeer(resources=resources, setup=setup)

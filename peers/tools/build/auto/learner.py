@@ -45,6 +45,8 @@ class Learner:
             on_accelerator=device.kind != "cpu",
             device_bytes=device.memory_bytes,
             has_bf16="bf16" in device.precisions,
+            has_fp16="fp16" in device.precisions,
+            is_integrated=device.is_integrated,
             memory_bytes=job.memory_bytes,
             frozen="nf4" if had_nf4 else "auto",
         )

@@ -25,7 +25,7 @@ from peers.machine.trainer_memory import AdapterLayout, TrainerSetup
 from peers.models.lora.frozen import load_adapted
 from peers.tools.doctor.needs import plan_here, run_findings
 from swarm.charter.model import Adapter
-from swarm.errors import DeviceError
+from swarm.errors import DeviceError, UsageError
 from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, LARGE, MEMORY_BAR_BYTES, Case
 from tests.lab.adapter_memory.tracker import peak_bytes
 from tests.lab.sizes.rows import TOLERANCE
@@ -120,6 +120,12 @@ def test_a_cpu_multiplies_a_float16_checkpoint_in_float32() -> None:
 def test_card_that_fits_is_warned_only_about_a_useless_option(charter_path: Path) -> None:
     assert check_fit_on_pc(charter_path, gpu_gb=12) == []
     assert "--split parts has no effect" in check_fit_on_pc(charter_path, gpu_gb=12, split="parts")[0]
+
+
+def test_an_adapter_run_takes_any_precision_but_fp16(charter_path: Path) -> None:
+    assert choose_adapter_layout(LLAMA_8B_RUN, gpu_setup(24, precision="fp32")).precision == "fp32"
+    with pytest.raises(UsageError, match="--precision fp16 is not for adapter runs"):
+        check_fit_on_pc(charter_path, gpu_gb=12, precision="fp16")
 
 
 def test_a_refusal_names_what_would_fit(charter_path: Path) -> None:

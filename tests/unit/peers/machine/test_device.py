@@ -49,6 +49,7 @@ def fake_gpu(monkeypatch: pytest.MonkeyPatch, generation: tuple[int, int] | str)
     monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: index)
     monkeypatch.setattr(torch.accelerator, "get_memory_info", {index: (8 * GIB, 16 * GIB)}.get)
     monkeypatch.setattr(device_module, "_compute_on", lambda kind, index: None)
+    monkeypatch.setattr(device_module, "find_slow_dtypes", lambda kind, dtypes: [])
     monkeypatch.setattr(torch.version, "hip", "7.1" if isinstance(generation, str) else None)
     monkeypatch.setattr(torch.cuda, "get_device_name", {index: "Accelerator 9"}.get)
     monkeypatch.setattr(torch.cuda, "get_device_properties", {index: properties}.get)
@@ -89,6 +90,17 @@ def test_unequal_cards_combine_to_the_weakest() -> None:
     assert combine_devices([new, old, new]) == Device(
         "cuda", "New / Old", memory_bytes=8 * GIB, precisions=("fp32", "fp16"), count=3, free_bytes=2 * GIB
     )
+
+
+def test_a_precision_that_is_slow_on_one_card_is_used_only_on_request() -> None:
+    new = Device("cuda", "New", 8 * GIB, ("fp32", "bf16", "fp16"))
+    slow = Device("cuda", "GTX 1660", 6 * GIB, ("fp32",), slow_precisions=("fp16",))
+    both = combine_devices([new, slow])
+
+    assert both.precision == "fp32"
+    both.require_precision("fp16")
+    with pytest.raises(DeviceError, match="does not compute in bf16: choose fp32 or fp16, or auto"):
+        both.require_precision("bf16")
 
 
 def test_uuids_keep_the_order_of_the_ranks() -> None:

@@ -8,7 +8,7 @@ import json
 import os
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
@@ -18,7 +18,7 @@ from peers.machine import drivers
 from peers.machine.comparison import Fit
 from peers.machine.device import is_out_of_memory
 from peers.machine.discovery import find
-from peers.machine.fit import hypothetical_peer
+from peers.machine.fit import PlannedPeer, hypothetical_peer
 from peers.machine.memory_plan import available_memory_modes, choose_memory_mode
 from peers.machine.resources import spare_cores
 from peers.machine.sandboxed import SandboxResult
@@ -56,6 +56,27 @@ def test_headroom_never_prevents_a_step() -> None:
     spare_bytes = 5 * GB - pc.needs(RUN).accelerator_bytes
 
     assert headroom_bytes(RUN, replace(pc.setup, is_shared=True)) < spare_bytes
+
+
+def test_an_integrated_gpu_is_planned_with_the_hosts_memory() -> None:
+    pc = hypothetical_peer(gpu_gb=64, memory_gb=64)
+    spark = replace(pc, setup=replace(pc.setup, is_integrated=True))
+
+    assert spark.needs(RUN).trainer_bytes > pc.needs(RUN).trainer_bytes + 0.8 * pc.needs(RUN).accelerator_bytes
+    assert "streamed" not in available_memory_modes(RUN, spark.setup)
+
+
+@pytest.mark.parametrize("changes", [{"precision": "fp32"}, {"has_bf16": False, "has_fp16": False}], ids=str)
+def test_passes_in_float32_are_planned_with_their_larger_activations(changes: dict[str, Any]) -> None:
+    pc = hypothetical_peer(gpu_gb=24, memory_gb=64)
+    in_float32 = replace(pc, setup=replace(pc.setup, **changes))
+    card_sizes_gb = [size / 2 for size in range(10, 80)]
+
+    def cards_in_float32_mode(peer: PlannedPeer) -> int:
+        setups = [replace(peer.setup, device_bytes=round(size * GB)) for size in card_sizes_gb]
+        return sum(choose_memory_mode(RUN, setup) == "float32" for setup in setups)
+
+    assert cards_in_float32_mode(in_float32) < cards_in_float32_mode(pc)
 
 
 def test_unified_memory_of_a_mac_counts_once() -> None:

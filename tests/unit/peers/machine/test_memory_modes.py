@@ -187,6 +187,8 @@ def test_impossible_memory_mode_or_limit_is_refused_with_a_remedy(tmp_path: Path
         check_fit(charter_path, no_gpu.with_memory_mode("streamed"))
     with pytest.raises(UsageError, match="differential privacy"):
         check_fit(charter_path, private_no_gpu.with_memory_mode("lean"))
+    with pytest.raises(UsageError, match="differential privacy trains all weights in fp32"):
+        check_fit(charter_path, replace(no_gpu, setup=replace(private_no_gpu.setup, precision="bf16")))
     with pytest.raises(DeviceError, match=r"--memory-gb allows 7\.0 GB: raise --memory-gb"):
         check_fit(charter_path, hypothetical_peer(gpu_gb=0, memory_gb=7))
 

@@ -70,7 +70,7 @@ def test_predictions_are_close_to_what_autograd_keeps(model_type: str) -> None:
     shape = shape_of(Model(config_json=config_json, parameters=parameters, schema_digest="", state_digest=""))
 
     # The extra memory without checkpointing is that of all layers but one, which here is one of two.
-    predicted_bf16_bytes = LAYERS * uncheckpointed_extra_bytes(shape, SEQUENCE_LENGTH)
+    predicted_bf16_bytes = LAYERS * uncheckpointed_extra_bytes(shape, SEQUENCE_LENGTH, "bf16")
     predicted_float32_bytes = on_cpu_bytes(shape, SEQUENCE_LENGTH)
 
     assert predicted_bf16_bytes == pytest.approx(measure_saved_bytes(model, in_bf16=True), rel=0.25)

@@ -46,7 +46,7 @@ def test_options_reach_node_and_trainer(machine: MembersMachine, command: str, r
     node_options = (
         "--checkpoints 3 --archive --upload-limit 50 --max-rounds 7 --listen /ip4/127.0.0.1/tcp/0 --monthly-gb 1.5"
     )
-    trainer_options = "--inner-state 8bit --threads 2 --devices 2 --split whole"
+    trainer_options = "--inner-state 8bit --threads 2 --devices 2 --split whole --precision fp32"
 
     outcome = machine.run(f"{run_locator} {node_options} {trainer_options} --json")
 
@@ -62,6 +62,7 @@ def test_options_reach_node_and_trainer(machine: MembersMachine, command: str, r
     assert peer.node.passport == str(PASSPORT_FILE.absolute())
 
     assert peer.trainer.options.inner_state == "8bit"
+    assert peer.trainer.options.precision == "fp32"
     assert peer.trainer.options.threads == 2
     assert peer.trainer.options.devices == 2
     assert peer.trainer.options.split == "whole"

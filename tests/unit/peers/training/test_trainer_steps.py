@@ -158,6 +158,7 @@ def test_many_skipped_steps_in_a_row_are_reported_with_a_remedy() -> None:
     for event in reports:
         ((text, _),) = describe_event(event)
         assert ("--device cpu" in text) == (event.in_a_row >= 15)
+        assert ("--precision fp32" in text) == (event.in_a_row >= 15)
 
 
 def test_restarted_trainer_resumes_with_its_moments(shard: Path, tmp_path: Path) -> None:

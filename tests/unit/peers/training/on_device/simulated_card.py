@@ -16,6 +16,7 @@ import torch
 from simulated_device import machine
 from simulated_device.driver import DRIVER
 
+from peers.machine import product_timing
 from peers.machine.accelerator import Device
 from peers.machine.device import release_memory
 from peers.machine.trainer_memory import AdapterLayout
@@ -82,6 +83,19 @@ def make_adapter_step(
             reports.append(f"{frozen.description}; {reason}")
 
     return InnerStep(model, TRAINING, device, StepOptions(ranks=ranks, frozen=frozen), report)
+
+
+class Fault:
+    """While it is on, a model's activations overflow in 16 bits, and optionally in float32 too."""
+
+    def __init__(self, step: InnerStep, *, spares_float32: bool = True) -> None:
+        self.is_on = False
+        self._spares_float32 = spares_float32
+        step.model.model.layers[0].mlp.register_forward_hook(self._spoil)
+
+    def _spoil(self, _module: object, _inputs: object, output: torch.Tensor) -> torch.Tensor:
+        is_spared = self._spares_float32 and output.dtype == torch.float32
+        return output * torch.inf if self.is_on and not is_spared else output
 
 
 def flatten_on_cpu(tensors: Iterable[Any]) -> torch.Tensor:
@@ -152,9 +166,10 @@ def record_allocations(failing_index: int | None = None) -> Generator[list[str]]
     callers: list[str] = []
 
     def allocate(size_bytes: int) -> None:
-        if size_bytes:
+        caller = _find_allocating_function()
+        if size_bytes and not caller.startswith(product_timing.__name__):  # a probe does without its timing
             index = len(callers)
-            callers.append(_find_allocating_function())
+            callers.append(caller)
             if index == failing_index:
                 raise torch.OutOfMemoryError("out of memory, as planned")
         real_allocate(size_bytes)

@@ -36,6 +36,7 @@ from tests.unit.peers.models.operations import relative_error
 from tests.unit.peers.training.on_device.simulated_card import (
     TOKENS_BL,
     TRAINING,
+    Fault,
     end_game,
     end_game_while_waiting,
     fail_allocation,
@@ -164,6 +165,18 @@ def test_ranks_share_muons_work_on_uneven_shards_and_experts() -> None:
     expected = weights_after_step(torch.Tensor.cpu, ALONE)
     assert relative_error(weights_after_step(replicate, RANKS), expected) < 1e-5
     assert relative_error(weights_after_step(shard, RANKS), expected) < 1e-5
+
+
+def test_replicas_move_to_float32_together_if_one_overflows() -> None:
+    step = make_step(CARDS, StepOptions(ranks=RANKS))
+    Fault(step).is_on = not RANKS.is_first
+
+    for _ in range(2):
+        step(OWN_TOKENS_BL[:1, :9])
+
+    assert step.precision == "fp32"
+    assert step.updater.pop_step_outcomes() == [True] * 2
+    assert is_same_on_both_ranks(weights_of(step))
 
 
 def test_an_overflow_in_one_shard_lowers_the_scale_of_all_ranks() -> None:
