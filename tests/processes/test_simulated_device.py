@@ -167,3 +167,19 @@ def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, cleanup: Exi
     assert set_up.micro_batch == training.batch_size // 2
     assert_same_states(ada, bo)
     assert ada.end(signal.SIGINT) == 0, ada.stderr
+
+
+@LAB
+def test_a_slow_precision_is_used_only_on_request(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = Run(Credentials(tmp_path / "credentials", genesis=("ada", "bo")), tmp_path, cleanup)
+    gtx_1660 = Card(precisions=("fp16",), slow_precisions=("fp16",))
+    ada = run.join("ada", machine=Machine(tmp_path / "first", [gtx_1660]))
+    bo = run.join("bo", "--precision", "fp16", machine=Machine(tmp_path / "second", [gtx_1660]))
+
+    for peer, precision in ((ada, "fp32"), (bo, "fp16")):
+        peer.wait_for(events.UpdateReady)
+        assert_learns_in(precision, peer)
+
+    notice = "computes in fp32, because Simulated GPU is slow in fp16"
+    assert notice in unwrap(ada.stdout + ada.stderr)
+    assert "is slow in" not in unwrap(bo.stdout + bo.stderr)

@@ -145,6 +145,19 @@ def test_without_a_fused_kernel_no_scores_are_kept(model_type: str, document_end
     assert unfused_bytes <= fused_bytes
 
 
+@pytest.mark.usefixtures("short_spans")
+def test_the_operator_for_compiled_layers_works_without_a_fused_kernel() -> None:
+    query_key_value = [torch.randn(2, 40, 2, 8, requires_grad=True) for _ in range(3)]
+
+    def gradients_with(backend: SDPBackend) -> tuple[Tensor, ...]:
+        with sdpa_kernel(backend):
+            output, _ = attention._opaque_attend(*query_key_value, None, 0, 0.3)
+            return torch.autograd.grad(output.square().sum(), query_key_value)
+
+    expected = gradients_with(SDPBackend.FLASH_ATTENTION)
+    torch.testing.assert_close(gradients_with(SDPBackend.MATH), expected, rtol=1e-3, atol=1e-4)
+
+
 def test_an_accelerator_without_flash_attention_gets_no_grouped_heads(monkeypatch: pytest.MonkeyPatch) -> None:
     """With grouped heads, torch could use only the kernel that keeps all attention scores in memory."""
     calls: list[dict[str, Any]] = []
