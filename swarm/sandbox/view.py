@@ -232,18 +232,31 @@ def _mount_points_from(top: str) -> set[str]:
     return mount_points
 
 
-def _copy_links(root: str, path: Path) -> None:
-    """Recreate the symbolic links through which `path` is reached, such as /lib for /usr/lib, in the new root."""
-    if path == path.parent:
-        return
-    _copy_links(root, path.parent)
+def _copy_links(root: str, path: Path) -> Path:
+    """Recreate the symbolic links through which `path` is reached, such as /lib for /usr/lib, in the new root.
 
-    link = Path(root + str(path))
-    if path.is_symlink() and not os.path.lexists(link):
-        destination = path.readlink()
-        link.parent.mkdir(parents=True, exist_ok=True)
-        link.symlink_to(destination)
-        _copy_links(root, Path(os.path.normpath(path.parent / destination)))
+    This follows the path as the kernel does, because a link's target may lead through further links.
+
+    Returns:
+        The real path.
+    """
+    reached = Path("/")
+    for name in path.parts[1:]:
+        if name == "..":
+            if not os.path.lexists(root + str(reached)):
+                Path(root + str(reached)).mkdir(parents=True)  # The kernel enters a folder before it leaves it.
+            reached = reached.parent
+            continue
+
+        reached /= name
+        if reached.is_symlink():
+            destination = reached.readlink()
+            link = Path(root + str(reached))
+            if not os.path.lexists(link):
+                link.parent.mkdir(parents=True, exist_ok=True)
+                link.symlink_to(destination)
+            reached = _copy_links(root, reached.parent / destination)
+    return reached
 
 
 def _mount(source: str, target: str, kind: str | None, flags: int, data: str | None = None) -> None:
