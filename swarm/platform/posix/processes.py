@@ -1,10 +1,11 @@
-"""Processes on Linux and macOS. macOS cannot tie a process to its parent."""
+"""Processes on Linux and macOS. Only Linux's kernel can tie a process to its parent."""
 
 import os
 import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 
 from swarm.platform.libc import set_parent_death_signal
@@ -18,6 +19,8 @@ KILLED_CODE = -signal.SIGKILL
 """The return code of a child after `kill`."""
 TERMINATED_CODE = -signal.SIGTERM
 """The return code of a child that had no handler for `terminate`."""
+_WATCHDOG = ("/bin/sh", "-c", "read line; kill -s KILL 0")
+"""Kills its process group when its standard input ends."""
 
 
 def start_child(program: Program, confine: Confine | None = None) -> subprocess.Popen[bytes]:
@@ -26,8 +29,30 @@ def start_child(program: Program, confine: Confine | None = None) -> subprocess.
 
 
 def start_detached(program: Program) -> subprocess.Popen[bytes]:
-    """Start a child that Ctrl+C does not reach, and that is killed when its parent ends. macOS does neither."""
-    return _start(program, before_exec=tie_to_parent())
+    """Start a child that Ctrl+C does not reach, and that is killed when its parent ends."""
+    if sys.platform == "linux":
+        return _start(program, before_exec=tie_to_parent())
+    return _start_with_watchdog(program)
+
+
+def _start_with_watchdog(program: Program) -> subprocess.Popen[bytes]:
+    """Start a child in a new process group, beside a shell that kills the group when this process or the child ends.
+
+    Unlike a child's process id, the shell's own group cannot have passed to another program by then.
+    """
+    watchdog = _start(Program(_WATCHDOG, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL), group=0)
+    try:
+        child = _start(program, group=watchdog.pid)
+    except BaseException:
+        watchdog.communicate()
+        raise
+
+    def end_watchdog_after_child() -> None:
+        child.wait()
+        watchdog.communicate()
+
+    threading.Thread(target=end_watchdog_after_child, daemon=True).start()
+    return child
 
 
 def start_group(program: Program) -> subprocess.Popen[bytes]:

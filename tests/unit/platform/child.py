@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 
 from swarm.platform import machine, processes
 from swarm.platform.locks import confirm_lock
@@ -47,6 +48,19 @@ def node(lock: int, shared: int, control: int) -> None:
 def parent_of_detached() -> None:
     processes.start_detached(Program(SLEEPER, stdout=1))
     input()
+
+
+def parent_of_watched() -> None:
+    """Start a detached child as macOS does, and press Ctrl+C."""
+    from swarm.platform.posix import processes as posix
+
+    posix.sys = SimpleNamespace(platform="darwin")
+    os.setpgid(0, 0)  # like a terminal's foreground job
+    signal.signal(signal.SIGINT, lambda *_: None)  # Unlike SIG_IGN, a handler is not inherited.
+    echo = processes.start_detached(Program(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+    os.killpg(0, signal.SIGINT)
+    assert echo.communicate(b"alive")[0] == b"alive"
+    parent_of_detached()
 
 
 def parent_of_plain() -> None:

@@ -5,7 +5,9 @@ import socket
 import sys
 from pathlib import Path
 from subprocess import PIPE, Popen
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from swarm.platform import processes
@@ -17,6 +19,7 @@ from swarm.platform.sockets import wait_for_pipe
 from tests.unit.platform.child import command
 
 LIMIT_S = 60
+POSIX_ONLY = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no process groups")
 
 
 def has_family_ended(parent: Popen[bytes]) -> bool:
@@ -80,8 +83,14 @@ def test_a_missing_program_is_an_os_error(tmp_path: Path) -> None:
         processes.start_detached(Program([str(tmp_path / "missing")]))
 
 
-@pytest.mark.skipif(sys.platform == "darwin", reason="macOS cannot tie a process to its parent")
-@pytest.mark.parametrize("role", ["parent_of_detached", "parent_of_tied"])
+@pytest.mark.parametrize(
+    "role",
+    [
+        "parent_of_detached",
+        pytest.param("parent_of_tied", marks=pytest.mark.skipif(sys.platform == "darwin", reason="macOS cannot do it")),
+        pytest.param("parent_of_watched", marks=POSIX_ONLY),
+    ],
+)
 def test_a_child_ends_with_its_killed_parent(role: str) -> None:
     with Popen(command(role), stdin=PIPE, stdout=PIPE) as parent:
         assert parent.stdout.readline().strip() == b"ready"
@@ -89,6 +98,16 @@ def test_a_child_ends_with_its_killed_parent(role: str) -> None:
         parent.kill()
 
         assert has_family_ended(parent)
+
+
+@POSIX_ONLY
+def test_on_macos_no_watchdog_remains_after_its_child(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.platform.posix.processes.sys", SimpleNamespace(platform="darwin"))
+    with processes.start_detached(Program(["cat"], stdin=PIPE)) as child:
+        watchdog = psutil.Process(os.getpgid(child.pid))
+
+    assert child.returncode == 0
+    assert psutil.wait_procs([watchdog], LIMIT_S) == ([watchdog], [])
 
 
 def test_killing_a_group_ends_its_descendants() -> None:
