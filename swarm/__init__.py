@@ -22,6 +22,7 @@ from swarm.errors import (
 )
 from swarm.moved import MOVED as _MOVED
 from swarm.moved import install_aliases as _install_aliases
+from swarm.runtime.broken_packages import hide_broken_packages as _hide_broken_packages
 
 if TYPE_CHECKING:
     from peers.hosting.script import start
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from swarm.vector.plugins import CodecPlugin, OuterPlugin
 
 _install_aliases(_MOVED)
+_hide_broken_packages()
 
 _LAZY_MODULES = {
     "start": "peers.hosting.script",

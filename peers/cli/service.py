@@ -31,6 +31,7 @@ from peers.running.service_managers import RESTART_S, START_AGAIN, local_service
 from swarm.clock import pause_s
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.platform.files import remove_file, remove_tree
+from swarm.runtime.install_commands import hub_login_command
 from swarm.storage.disk import replace_file
 from swarm.text.escaping import is_printable
 
@@ -129,7 +130,7 @@ def _service_environment() -> tuple[dict[str, str], list[str]]:
 def _describe_omitted_secret(name: str) -> str:
     text = f"the service does not get {name}, because it is a secret"
     if name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
-        text += ". If the run's model is gated, store your token with `hf auth login`"
+        text += f". If the run's model is gated, store your token with `{hub_login_command()}`"
     return text
 
 

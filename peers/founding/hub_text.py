@@ -28,6 +28,7 @@ from peers.founding.hub_selection import common_folder, format_names, select_con
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import HTTP_ERROR, LISTING_TIMEOUT_S, silence_hub_warnings
 from swarm.errors import DataError, UsageError
+from swarm.runtime.install_commands import hub_login_command
 from swarm.sovereignty.files.data_folder import (
     describe_left_out,
 )
@@ -62,7 +63,7 @@ class HubDataset:
         except errors.GatedRepoError:
             raise DataError(
                 f"{self.repo} is gated: accept its terms at {constants.ENDPOINT}/datasets/{self.repo}, then log in "
-                "with `hf auth login` or set HF_TOKEN"
+                f"with `{hub_login_command()}` or set HF_TOKEN"
             ) from None
         except errors.RevisionNotFoundError:
             remedy = "give a branch, tag or commit, or none"
@@ -70,7 +71,7 @@ class HubDataset:
         except errors.HfHubHTTPError as error:
             status = error.response.status_code
             if status in (401, 403, 404):  # the hub does not tell missing sets from private ones
-                remedy = "check the spelling, or log in with `hf auth login` if it is private"
+                remedy = f"check the spelling, or log in with `{hub_login_command()}` if it is private"
                 raise UsageError(f"Hugging Face gives no data set {self.repo}: {remedy}") from None
             raise DataError(f"Hugging Face answers {status} for {self.repo}: try again later") from None
         except (HTTP_ERROR, OSError, ValueError, KeyError, TypeError):  # the last three: a hotel's login page answered

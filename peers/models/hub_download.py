@@ -25,6 +25,7 @@ from peers.models.hub import CONFIG_NAME, INDEX_NAME, WEIGHTS_NAME, HubId
 from peers.terminal.figures import format_size
 from swarm.errors import ModelError, StateError, TapestryError, UsageError
 from swarm.platform.files import remove_file
+from swarm.runtime.install_commands import hub_login_command
 from swarm.storage.disk import replace_file
 
 LISTING_TIMEOUT_S = 10.0
@@ -187,7 +188,7 @@ def _explain_refusal(hub_id: HubId, error: Exception) -> TapestryError | None:
     if isinstance(cause, errors.GatedRepoError):
         return ModelError(
             f"{hub_id.repo} is gated: accept its terms at {constants.ENDPOINT}/{hub_id.repo}, then log in with "
-            "`hf auth login` or set HF_TOKEN"
+            f"`{hub_login_command()}` or set HF_TOKEN"
         )
     if isinstance(cause, errors.RevisionNotFoundError):
         return UsageError(f"{hub_id.repo} has no revision {hub_id.revision}: give a branch, tag or commit, or none")
@@ -195,7 +196,7 @@ def _explain_refusal(hub_id: HubId, error: Exception) -> TapestryError | None:
         name = hub_id.repo if hub_id.revision == hub.MAIN else f"{hub_id.repo}@{hub_id.revision}"
         return UsageError(
             f"{name} does not exist as a folder, and Hugging Face gives no such model: check the spelling, or log in "
-            "with `hf auth login` if it is private"
+            f"with `{hub_login_command()}` if it is private"
         )
     return ModelError(f"Hugging Face answers {cause.response.status_code} for {hub_id.repo}: try again later")
 

@@ -19,6 +19,7 @@ from swarm.corpora import frozen
 from swarm.corpora.contents import Count, File, ignore_count, pieces_of
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
+from swarm.runtime.install_commands import hub_login_command
 from swarm.storage.disk import disk_errors, write_at
 
 # The hub must keep up `MIN_BPS` over one of these windows: the short one while peers may be faster, and the long one
@@ -30,11 +31,12 @@ REQUEST_TIMEOUT_S = 5.0
 """The timeout of a request to the hub."""
 _MIN_PROGRESS_BYTES = 2**20
 """A download that breaks off after at least this many bytes is resumed at once."""
+_LOG_IN = f"log in with `{hub_login_command()}`"
 _REFUSALS = {
-    401: "it is gated or private: accept its terms there, then log in with `hf auth login` or set HF_TOKEN",
-    403: "it is gated, or a proxy forbids it: accept its terms there, then log in with `hf auth login` or set HF_TOKEN",
+    401: f"it is gated or private: accept its terms there, then {_LOG_IN} or set HF_TOKEN",
+    403: f"it is gated, or a proxy forbids it: accept its terms there, then {_LOG_IN} or set HF_TOKEN",
     404: "it has no such model or commit",
-    429: "it limits this address's requests: try again later, or log in with `hf auth login`",
+    429: f"it limits this address's requests: try again later, or {_LOG_IN}",
 }
 
 

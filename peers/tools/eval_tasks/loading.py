@@ -27,6 +27,7 @@ from peers.tools.eval_tasks.confined import CodeError, confined
 from peers.tools.eval_tasks.hub_metrics import refuse_late_metrics
 from peers.tools.eval_tasks.task_files import OwnTask
 from swarm.errors import DataError, UsageError
+from swarm.runtime.install_commands import hub_login_command
 
 _QUESTIONS_CONFIG: Mapping[str, Any] = {
     "output_type": "multiple_choice",
@@ -225,7 +226,7 @@ def _hub_access(name: str, *, is_online: bool) -> Generator[None]:
             remedy = "connect once"
         else:
             cause = "does not give it to this machine"
-            remedy = "if the data set is gated, accept its terms and run `hf auth login`"
+            remedy = f"if the data set is gated, accept its terms and run `{hub_login_command()}`"
         raise DataError(
             f"{name} needs a data set from Hugging Face. The hub {cause}: {remedy}, or give a task with local data"
         ) from None
