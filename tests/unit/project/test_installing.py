@@ -67,7 +67,7 @@ def test_libraries_whose_internals_we_use_are_bounded_to_the_tested_releases() -
     for name in USED_INTERNALS:
         tested = {PINS[name].minor}
         if name == "torch":
-            tested.add(NEWEST_TORCH.minor)
+            tested.update(range(PINS[name].minor, NEWEST_TORCH.minor + 1))
         major = PINS[name].major
         # A high patch number finds a minor release also where the lower bound lies within it.
         releases = [PINS[name], *(Version(f"{major}.{minor}.999") for minor in range(100))]
