@@ -5,6 +5,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  release:
+    types: [published]
   workflow_dispatch:
 
 permissions:
@@ -102,3 +104,20 @@ jobs:
       - name: Check that the wheel has all kernels
         run: python -c "from swarm.vector import _few_bits, _kernels, _outer"
       - run: python -m tests.portable
+
+  release:
+    name: Attach the wheel for Windows to the release
+    if: github.event_name == 'release'
+    needs: installed
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v6
+        with:
+          name: wheel-windows
+          path: dist
+      - run: gh release upload "$GITHUB_REF_NAME" dist/*.whl --repo "$GITHUB_REPOSITORY"
+        env:
+          GH_TOKEN: ${{ github.token }}

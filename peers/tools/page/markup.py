@@ -222,7 +222,7 @@ Add <code>--name TEXT</code> to be named on this page. <code>tapestry status</co
             command += " --data FOLDER"
             text += " FOLDER holds your own text, which stays on your machine."
         else:
-            text += " Windows can also take part without WSL2, which is experimental: ask the founder for the wheel."
+            text += " On Windows, the same commands work in PowerShell without WSL2, which is experimental."
         if not figures.is_open:
             text += " A member must admit your machine."
         if figures.needs is not None:

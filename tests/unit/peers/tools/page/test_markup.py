@@ -212,6 +212,13 @@ def test_page_shows_how_to_join_and_what_a_machine_needs(open_run: Figures) -> N
     assert "GB on a GPU" in str(page.texts)
 
 
+def test_a_windows_volunteer_needs_nothing_from_the_founder(open_run: Figures) -> None:
+    page = render_front_page(open_run).decode()
+
+    assert "the same commands work in PowerShell" in page
+    assert "wheel" not in page
+
+
 def test_the_founders_text_changes_no_markup(open_run: Figures) -> None:
     harmless_page = ParsedHtml(render_front_page(open_run))
 
