@@ -88,8 +88,8 @@ bench: setup ## our all-reduce beside hivemind's and gloo's, in one run
 	$(BIN)/tapestry bench allreduce --peers 4 --mb 128 --baseline hivemind --baseline gloo
 	$(BIN)/tapestry bench quantise
 
-gpu: setup ## what only an accelerator can show, as one JSON file (ten minutes at most)
-	$(BIN)/python -m tests.lab.gpu
+gpu: setup ## what only an accelerator can show, as one JSON file (ten minutes, or MINUTES=n)
+	$(BIN)/python -m tests.lab.gpu $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PATIENCE),--patience $(PATIENCE))
 
 wheel: setup ## builds the wheel for Windows into dist (needs MinGW and micromamba)
 	$(BIN)/python -m scripts.windows_wheel
@@ -124,4 +124,10 @@ lab: ## lists the long experiments of tests/lab/labs.toml and their stale result
 	$(BIN)/python -m venv --clear --without-pip $(@D)
 	echo torch | $(BIN)/uv pip install --quiet --python $(@D) --requirement $< --excludes -
 	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/*/site-packages)')" > $$(echo $(@D)/lib/*/site-packages)/tapestry.pth
+	@touch $@
+
+# Jupyter stands for a user's own environment, which the notebook must leave as it is.
+.cache/jupyter/.ready: tests/lab/notebook/requirements.txt | $(READY)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	$(BIN)/uv pip install --quiet --python $(@D) --requirement $<
 	@touch $@

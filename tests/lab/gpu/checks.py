@@ -30,6 +30,8 @@ from tests.simulated_device import KIND
 ON_CPU = (1, 3)
 ON_ACCELERATOR = (125, 1000)
 """Million parameters in the layers of models. The embedding of a real vocabulary comes on top."""
+_MAX_SHARED_MILLIONS = 30
+"""Keeps two peers and their server within the memory and the two cores of a free notebook."""
 _SLOW = ("cpu", KIND)
 """Kinds of device that get tiny sizes."""
 _BYTES_A_PARAMETER = 22
@@ -74,7 +76,7 @@ def sandbox(target: Device) -> dict[str, Any]:
 
 def precisions(target: Device) -> dict[str, Any]:
     """Speed and error of a product of matrices, in each precision that the device has units for."""
-    size = 256 if target.kind in _SLOW else 4096
+    size = _product_size(target)
     a, b = (torch.randn(size, size, generator=torch.Generator().manual_seed(seed)) for seed in (0, 1))
     exact = a @ b
     results: dict[str, Any] = {}
@@ -83,26 +85,47 @@ def precisions(target: Device) -> dict[str, Any]:
         product = x @ y
         error = float((product.float().cpu() - exact).norm() / exact.norm())
         assert error < 0.02, (name, error)
-        seconds = _seconds(lambda x=x, y=y: x @ y, target)
-        results[name] = {"tflops": round(2 * size**3 / seconds / 1e12, 3), "error": error}
+        results[name] = {"tflops": round(_product_tflops(x, y, target), 3), "error": error}
     return {"precisions": results}
 
 
+def uncompiled_steps(target: Device) -> dict[str, Any]:
+    """The built-in trainer's own step, on packed documents of a real vocabulary. It needs no minutes to compile."""
+    return _measure_steps(target, _sizes(target)[:1], compiles=False)
+
+
 def steps(target: Device) -> dict[str, Any]:
-    """The built-in trainer's own step, compiled where it would be, on packed documents of a real vocabulary."""
+    """The same step as a peer runs it, which is compiled on an accelerator."""
+    return _measure_steps(target, _sizes(target)[:1], compiles=target.kind != "cpu")
+
+
+def large_steps(target: Device) -> dict[str, Any]:
+    """A peer's step for the larger models that fit."""
+    return _measure_steps(target, _sizes(target)[1:], compiles=target.kind != "cpu")
+
+
+def _measure_steps(target: Device, sizes: list[int], *, compiles: bool) -> dict[str, Any]:
     from benchmarks.device.measure import measure
+    from tests.lab.gpu.predicted import compiled_tokens_per_s
 
     training = _training(target)
+    length = training.sequence_length
+    matrix = torch.randn(_product_size(target), _product_size(target)).to(target.kind, DTYPES[target.precision])
+    product_tflops = _product_tflops(matrix, matrix, target)
+    del matrix
+
     results: list[dict[str, Any]] = []
-    for millions in _sizes(target):
-        model = _model(millions, target, training.sequence_length)
-        best = measure(model, target, target.precision, training, compiles=target.kind != "cpu")
+    for millions in sizes:
+        model = _model(millions, target, length)
+        best = measure(model, target, target.precision, training, compiles=compiles)
         assert best.micro_batch > 0, f"no step of {millions} M parameters fits"
         assert best.tokens_per_s > 0, f"no step of {millions} M parameters fits"
         parameters = sum(parameter.numel() for parameter in model.parameters())
-        results.append(
-            {"parameters": parameters, "sequence_length": training.sequence_length} | msgspec.to_builtins(best)
-        )
+        config = model.config
+        operations_per_token = 6 * (parameters + config.num_hidden_layers * config.hidden_size * length)
+        predicted = compiled_tokens_per_s(operations_per_token, product_tflops)
+        figures = {"parameters": parameters, "sequence_length": length, "predicted_tokens_per_s": round(predicted)}
+        results.append(figures | msgspec.to_builtins(best))
         del model
         release_memory()
     return {"steps": results}
@@ -133,8 +156,10 @@ def memory(target: Device) -> dict[str, Any]:
     assert step(tokens_BL).isfinite()
     assert HeldOutText(tokens_BL.numpy(), step).nats_of(model) is not None
     peak = peak_bytes(target)
-    assert peak is None or peak < (1 + TOLERANCE) * predicted, f"{peak:,} bytes, and {predicted:,} were predicted"
-    return {"parameters": parameters, "peak_bytes": peak, "predicted_bytes": predicted}
+    figures = {"parameters": parameters, "peak_bytes": peak, "predicted_bytes": predicted}
+    if peak is not None and peak >= (1 + TOLERANCE) * predicted:
+        return figures | {"passed": False, "cause": "the step takes more of the device than predicted"}
+    return figures
 
 
 def link(target: Device) -> dict[str, Any]:
@@ -299,7 +324,8 @@ def rounds(target: Device) -> dict[str, Any]:
     last = 3
     with tempfile.TemporaryDirectory() as folder:
         count = 1 if target.kind == "cpu" else torch.accelerator.device_count()
-        run = LargeRun(Path(folder), names, millions=_sizes(target)[0], more=("--batch-size", str(2 * count)))
+        millions = min(_sizes(target)[0], _MAX_SHARED_MILLIONS)
+        run = LargeRun(Path(folder), names, millions=millions, more=("--batch-size", str(2 * count)))
         join = run.start_bootstrap()
         argv = ("--max-rounds", last, "--device", "cpu" if target.kind == "cpu" else "auto", "--split")
         peers = [run.start(name, join, *argv, split) for name, split in zip(names, ("whole", "parts"), strict=True)]
@@ -334,19 +360,22 @@ class Check:
 
 
 CHECKS = (
-    Check(device, LIMIT_S, is_needed=True),
-    Check(sandbox, LIMIT_S),
-    Check(precisions, 60),
-    Check(hand_over, 60),
-    Check(out_of_memory, 60),
+    Check(device, 120, is_needed=True),
+    Check(precisions, 45),
+    Check(uncompiled_steps, 60),
     Check(memory, 90),
+    Check(sandbox, 45),
+    Check(rounds, 240, runs_on_windows=False),  # It needs a bootstrap node.
+    Check(steps, 240),
+    Check(out_of_memory, 60),
     Check(adapter, 90),
+    Check(hand_over, 60),
     Check(eval_and_sample, 60),
     Check(link, 30),
     Check(rungs, 240),
-    Check(rounds, 300, runs_on_windows=False),  # It needs a bootstrap node.
-    Check(steps, 300),
+    Check(large_steps, 300),
 )
+"""The most informative come first. The limits of those up to `rounds` add up to no more than ten minutes."""
 
 
 def _sizes(target: Device) -> list[int]:
@@ -375,6 +404,15 @@ def _model(millions: int, target: Device, length: int) -> Any:
 
     model: Any = build(json.dumps(_config(millions, length)))
     return model.to(target.kind).train()
+
+
+def _product_size(target: Device) -> int:
+    return 256 if target.kind in _SLOW else 4096
+
+
+def _product_tflops(left: torch.Tensor, right: torch.Tensor, target: Device) -> float:
+    """Return the speed of multiplying two square matrices."""
+    return 2 * len(left) ** 3 / _seconds(lambda: left @ right, target) / 1e12
 
 
 def _seconds(work: Callable[[], object], target: Device) -> float:

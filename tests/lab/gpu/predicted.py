@@ -1,8 +1,11 @@
 """Predicts the speed of each mode from its operations and the bytes that it copies. No GPU has shown these figures."""
 
+import json
 from dataclasses import dataclass
+from statistics import median
 
 from tests.lab.sizes.rows import LENGTH, Row
+from tests.paths import RESULTS
 
 OPERATIONS_PER_S = 40e12
 """Assumed of a mid-range card in bf16, over a whole step."""
@@ -38,3 +41,16 @@ def streamed(row: Row) -> Step:
     passes_s = max(computing.seconds, of_passes * row.parameters / COPIED_BYTES_PER_S)
     seconds = passes_s + of_optimizer * row.parameters / COPIED_BYTES_PER_S
     return Step(computing.operations, (of_passes + of_optimizer) * row.parameters, seconds)
+
+
+def compiled_tokens_per_s(operations_per_token: int, product_tflops: float) -> float:
+    """Predict a compiled step's speed on any device, from its measured speed in one large product of matrices.
+
+    The lab `cuda` predicts which share of their peak gaming cards reach with SmolLM2-135M. This applies their median.
+    """
+    from tests.lab.cuda.cards import OF_PEAK  # It imports torch, which the manual's tables do not need.
+
+    rows = json.loads((RESULTS / "rungs/cuda.json").read_bytes())["speeds"]
+    step_share = median(row["of_peak"] for row in rows if row["run"] == "SmolLM2-135M" and row["is_chosen"])
+    peak_operations_per_s = product_tflops * 1e12 / OF_PEAK["products"]
+    return step_share * peak_operations_per_s / operations_per_token

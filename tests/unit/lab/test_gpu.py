@@ -15,7 +15,8 @@ import pytest
 from benchmarks.device.memory_modes import Job, MemoryModeFacts, measure
 from peers.machine.accelerator import cpu
 from tests.lab.gpu import checks
-from tests.lab.gpu.__main__ import main
+from tests.lab.gpu.__main__ import TOTAL_MINUTES, main
+from tests.lab.gpu.summary import comparison_lines
 from tests.long import LONG
 
 
@@ -45,6 +46,49 @@ def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> No
     embedding_parameters = 49_152 * 256  # vocabulary size times width
     assert step["parameters"] > embedding_parameters
     assert step["tokens_per_s"] > 0
+    assert step["predicted_tokens_per_s"] > 0
+
+
+def test_speed_memory_and_two_peers_always_get_their_turn() -> None:
+    names = [check.name for check in checks.CHECKS]
+    first = checks.CHECKS[: names.index("rounds") + 1]
+
+    assert {"uncompiled_steps", "memory"} <= {check.name for check in first}
+    assert sum(check.limit_s for check in first) <= 60 * TOTAL_MINUTES
+
+
+def test_the_table_has_the_figures_of_failed_checks_and_omits_checks_without_any() -> None:
+    step = {"parameters": 135e6, "dtype": "fp16", "tokens_per_s": 9000.0, "predicted_tokens_per_s": 12000}
+    memory = {"passed": False, "parameters": 135e6, "peak_bytes": 3e9, "predicted_bytes": 2e9}
+
+    _, speed_line, memory_line, _ = comparison_lines({"steps": {"steps": [step]}, "memory": memory, "rungs": {}})
+
+    assert speed_line.split()[-3:] == ["9,000", "12,000", "0.75"]
+    assert memory_line.split()[-3:] == ["3,000", "2,000", "1.50"]
+
+
+@pytest.mark.parametrize(("minutes", "verdict", "exit_code"), [(0.5, "skipped", 0), (100, "failed", 1)])
+def test_a_slow_check_fails_at_its_own_limit_and_is_skipped_at_the_total(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    minutes: float,
+    verdict: str,
+    exit_code: int,
+) -> None:
+    def run(command: list[str], timeout: float, **options: Any) -> subprocess.CompletedProcess[str]:
+        if "memory" in command:
+            raise subprocess.TimeoutExpired(command, timeout)
+        return subprocess.CompletedProcess(command, 0, "{}")
+
+    monkeypatch.setattr("tests.lab.gpu.__main__.subprocess", SimpleNamespace(**vars(subprocess) | {"run": run}))
+    monkeypatch.setattr("sys.argv", ["gpu", "--minutes", str(minutes), "--out", str(tmp_path / "gpu.json")])
+
+    with pytest.raises(SystemExit) as ended:
+        main()
+
+    assert ended.value.code == exit_code
+    assert f"{verdict:<7} memory" in capsys.readouterr().out
 
 
 @pytest.fixture
