@@ -28,7 +28,7 @@ def python_paths() -> tuple[str, ...]:
         paths += _installed_parts(prefix)
 
     # A virtual environment may reach its Python through links outside of every prefix, as those of uv do.
-    programs = [Path(sys.executable), Path(getattr(sys, "_base_executable", sys.executable))]
+    programs = [Path(sys.executable), Path(getattr(sys, "_base_executable", "") or sys.executable)]
     standard_library = Path(os.__file__).resolve().parent
     packages = package_folders()
     library_path = [Path(folder) for folder in os.environ.get("LD_LIBRARY_PATH", "").split(":") if folder]

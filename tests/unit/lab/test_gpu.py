@@ -112,6 +112,7 @@ def test_every_memory_mode_learns_like_float32_with_both_optimizers() -> None:
     rows = report["rungs"]
     all_combinations = set(product(("float32", "lean", "streamed"), ("adamw", "muon")))
     assert {(row["rung"], row["optimizer"]) for row in rows} == all_combinations
+    assert any(line.startswith("host MB: lean mode, muon") for line in comparison_lines({"rungs": report}))
     for row in rows:
         assert row["tokens_per_s"] > 0
         assert row["host_bytes"] > 0
