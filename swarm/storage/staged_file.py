@@ -2,7 +2,7 @@
 
 A large file bypasses the page cache where the system allows that (*direct I/O*). Results, residuals and checkpoints are
 rarely read again, so caching them would only cost a copy into fresh pages, and displace the trainer's data. Direct I/O
-needs aligned memory, so all parts pass through one buffer, and only full buffers are written directly.
+needs aligned memory, so all parts pass through one buffer, and only whole blocks are written directly.
 """
 
 import errno
@@ -25,6 +25,8 @@ from swarm.platform.files import (
 from swarm.platform.memory import map_private_pages
 
 BUFFER_BYTES = 4 * 1024 * 1024
+_BLOCK_BYTES = 64 * 1024
+"""A multiple of the block sizes that direct I/O demands."""
 _SYNC_EVERY_BYTES = 32 * 1024 * 1024
 """A large file in the page cache is synced whenever this many bytes have been written. Saving a Paxos vote has to wait
 for all data that is not synced yet, so there must never be much of it."""
@@ -76,10 +78,15 @@ class StagedFile:
         """Write the last bytes, and wait until the disk has the whole file."""
         with self._lock:
             descriptor = self._open()
-            if self._is_direct:
-                self._is_direct = set_direct_io(descriptor, is_direct=False)  # the rest has no aligned size
-            if self._buffered_bytes:
-                write_all(descriptor, self._buffer[: self._buffered_bytes], self._file_bytes)
+            rest = self._buffer[: self._buffered_bytes]
+            offset = self._file_bytes
+            whole_blocks = rest[: len(rest) - len(rest) % _BLOCK_BYTES]
+            if self._is_direct and self._write_directly(descriptor, whole_blocks, offset):
+                rest = rest[len(whole_blocks) :]
+                offset += len(whole_blocks)
+                self._is_direct = set_direct_io(descriptor, is_direct=False)
+            if rest:
+                write_all(descriptor, rest, offset)
             os.fsync(descriptor)
 
     def move_to(self, path: Path) -> None:
@@ -128,7 +135,7 @@ class StagedFile:
         if _is_zeros(self._buffer):  # such as the outer optimizer's initial state, which becomes a hole
             resize_file(descriptor, self._file_bytes)
             return
-        if self._is_direct and self._write_directly(descriptor, offset):
+        if self._is_direct and self._write_directly(descriptor, self._buffer, offset):
             return
 
         write_all(descriptor, self._buffer, offset)
@@ -137,10 +144,10 @@ class StagedFile:
             os.fsync(descriptor)
             self._unsynced_bytes = 0
 
-    def _write_directly(self, descriptor: int, offset: int) -> bool:
-        """Write the buffer. Return False if the file system has accepted direct I/O, but cannot carry it out."""
+    def _write_directly(self, descriptor: int, data: memoryview, offset: int) -> bool:
+        """Write aligned data. Return False if the file system has accepted direct I/O, but cannot carry it out."""
         try:
-            write_all(descriptor, self._buffer, offset)
+            write_all(descriptor, data, offset)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise

@@ -15,7 +15,10 @@ from swarm.storage.staged_file import BUFFER_BYTES, StagedFile
 DATA = np.random.default_rng(0).bytes(2 * BUFFER_BYTES + 777)
 
 
-@pytest.mark.parametrize("size_bytes", [0, 1, BUFFER_BYTES - 1, BUFFER_BYTES, BUFFER_BYTES + 1, len(DATA)])
+@pytest.mark.parametrize(
+    "size_bytes",
+    [0, 1, BUFFER_BYTES - 1, BUFFER_BYTES, BUFFER_BYTES + 1, 3 * BUFFER_BYTES // 2, 2 * BUFFER_BYTES - 1, len(DATA)],
+)
 def test_a_file_is_the_concatenation_of_unaligned_parts(tmp_path: Path, size_bytes: int) -> None:
     data = memoryview(DATA)[:size_bytes]
     part_bytes = 1_000_003
