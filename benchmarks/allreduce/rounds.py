@@ -4,7 +4,7 @@ An *engine* is a system that averages vectors, such as Tapestry or hivemind. All
 
 - `form_s` and `data_s` are the engine's own two phases, and `round_s` is their sum. Each is that of the slowest peer,
   because a round ends when the last peer has finished.
-- `commit_s` is the slowest peer's time from then until it can take the next vector. It covers the votes, the outer step
+- `commit_s` is the time from then until the last peer can take the next vector. It covers the votes, the outer step
   and the residual, and is 0 for engines that only average.
 - `cpu_s_per_peer` is the mean CPU time of a worker's whole process group, including its libp2p daemon, with a
   resolution of 10 ms. It includes the votes, but not the outer step and the digest of the new state, which the engine

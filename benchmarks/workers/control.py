@@ -126,11 +126,15 @@ class Workers:
         is_whole_group = min(peer.group_size for peer in figures) >= len(self.peers)
         if not (is_mean and is_whole_group):
             return None
+
+        # A peer that has the mean early waits for the others during its commit, and that time must not count twice.
+        averaged_s = max(peer.form_s + peer.data_s for peer in figures)
+        committed_s = max(peer.form_s + peer.data_s + peer.commit_s for peer in figures)
         return {
             "form_s": max(peer.form_s for peer in figures),
             "data_s": max(peer.data_s for peer in figures),
-            "round_s": max(peer.form_s + peer.data_s for peer in figures),
-            "commit_s": max(peer.commit_s for peer in figures),
+            "round_s": averaged_s,
+            "commit_s": committed_s - averaged_s,
             "rms_error": rms_error,
         }
 
