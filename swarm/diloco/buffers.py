@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from swarm.charter.model import Model
 from swarm.diloco.layout import Layout, from_vector_form, is_statistic, schema_key, to_vector_form
 from swarm.diloco.local_parameters import NO_LOCAL_PARAMETERS, LocalParameters
-from swarm.diloco.model_names import Slot, find_slots, saved_name, unwrap_model
+from swarm.diloco.model_names import Slot, find_slots, match_slots, saved_name, unwrap_model
 from swarm.diloco.parameters import LOCAL_REMEDY, find_vector, match_charter, shared_parameters
 from swarm.errors import ModelError
 from swarm.text.escaping import printable
@@ -127,12 +127,11 @@ def vector_by_layout(
         ModelError: The model lacks a tensor of the run, has it in another shape, ties two of them, or trains a
             parameter that the run does not share and has named no local ones.
     """
-    slots = find_slots(model)
-    slots |= {saved_name(name): slot for name, slot in slots.items()}
+    slots = match_slots(model, [*layout.shared, *layout.constants])
 
     def is_local(name: str) -> bool:
         # The model may have a local tensor of the founder's file in another shape, or not at all.
-        slot = slots.get(name, slots.get(saved_name(name)))
+        slot = slots.get(name)
         return local.matches(name) if slot is None else slot.tensor in local
 
     shared: dict[str, Slot] = {}
@@ -145,7 +144,7 @@ def vector_by_layout(
     _check_shared_tensors(model, shared, local)
 
     for name, values in layout.constants.items():
-        if saved_name(name) in slots and not is_local(name):  # a state_dict may also have a module's extra state
+        if name in slots and not is_local(name):  # a state_dict may also have a module's extra state
             _match_slot(slots, name, tuple(values.shape)).tensor.detach().copy_(values)
 
     # Ordinary parameters are in the vector directly. Everything else goes through a copy.
@@ -161,8 +160,6 @@ def vector_by_layout(
 def _match_slot(slots: Mapping[str, Slot], name: str, shape: tuple[int, ...]) -> Slot:
     """Return the model's slot for a tensor of the founder's file, or raise ModelError if it has no matching one."""
     slot = slots.get(name)
-    if slot is None:
-        slot = slots.get(saved_name(name))
     if slot is None:
         raise ModelError(f"the run has the tensor {printable(name)}, and this model does not: {_REMEDY}")
 

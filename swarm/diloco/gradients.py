@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from swarm.diloco.declaration import declare, find_difference
-from swarm.diloco.optimizer_list import hookable_parts
+from swarm.diloco.optimizer_list import OptimizerList, hookable_parts
 from swarm.errors import UsageError
 from swarm.node.training.messages import Base
 from swarm.vector.flatten import TensorSpan, gather
@@ -43,6 +43,7 @@ class GradientSum:
     def __init__(
         self, inner: torch.optim.Optimizer, weights: Sequence[TensorSpan], *, declares_optimizer: bool
     ) -> None:
+        _refuse_opacus(inner)
         self._inner = inner
         self._weights = weights
         self._sum_N = np.zeros(weights[-1].stop, np.float32)
@@ -168,6 +169,15 @@ class GradientSum:
             "the run has made %d steps in a row without this loop's gradients, which came too late. Lower its batch "
             "size, and pass that to optimizer.report",
             self._late_steps,
+        )
+
+
+def _refuse_opacus(inner: torch.optim.Optimizer) -> None:
+    parts = inner.parts if isinstance(inner, OptimizerList) else (inner,)
+    if any(hasattr(part, "noise_multiplier") for part in parts):
+        raise UsageError(
+            "this run averages gradients and never steps your optimizer, so Opacus would neither clip them nor add its "
+            "noise: join a run of mode `diloco`"
         )
 
 

@@ -16,7 +16,7 @@ from itertools import accumulate, chain, combinations, islice
 import torch
 from torch import Tensor, nn
 
-from swarm.diloco.model_names import Slot, find_slots, plain_name
+from swarm.diloco.model_names import Slot, bare_name, find_slots, plain_name
 from swarm.errors import UsageError
 from swarm.text.escaping import printable
 
@@ -176,7 +176,8 @@ def list_names(names: Iterable[str]) -> str:
 
 def _matches(pattern: str, name: str) -> bool:
     """Return whether a pattern matches a tensor or a module around it, with or without the wrappers in its name."""
-    return any(fnmatchcase(path, pattern) for path in (*_paths(name), *_paths(plain_name(name))))
+    spellings = {name, plain_name(name), bare_name(name)}
+    return any(fnmatchcase(path, pattern) for spelling in spellings for path in _paths(spelling))
 
 
 def _paths(name: str) -> Iterator[str]:

@@ -10,6 +10,7 @@ The charter's names are those of a model with injected layers and an adapter cal
 
 import math
 from collections.abc import Iterable, Mapping
+from itertools import chain
 from types import MethodType
 from typing import Any
 
@@ -17,7 +18,7 @@ from torch import Tensor, nn
 
 from swarm.charter.model import Adapter, Model
 from swarm.diloco.local_parameters import NO_LOCAL_PARAMETERS, LocalParameters
-from swarm.diloco.model_names import ADAPTER_NAME, COMPILED, plain_name, unwrap_model
+from swarm.diloco.model_names import ADAPTER_NAME, COMPILED, plain_name, renamings, unwrap_model
 from swarm.errors import ModelError
 from swarm.vector.flatten import named_parameters, schema, schema_digest
 
@@ -94,9 +95,10 @@ def match_charter(
 ) -> dict[str, Tensor] | None:
     """Return the vector for the first choice of tensors that has the charter's names and shapes, or None if none has.
 
-    Local tensors are left out of it, or have stand-ins if the charter includes them.
+    Local tensors are left out of it, or have stand-ins if the charter includes them. The names may have prefixes
+    that wrappers have added.
     """
-    for named in choices:
+    for named in chain.from_iterable(map(renamings, choices)):
         for candidate in local.candidates(named):
             if schema_digest(schema(candidate.items())) == charter.schema_digest:
                 return local.with_stand_ins(dict(sorted(candidate.items())))

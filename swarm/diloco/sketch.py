@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from swarm.diloco.local_parameters import NO_LOCAL_PARAMETERS, LocalParameters
-from swarm.diloco.model_names import plain_name
+from swarm.diloco.model_names import nested_models, plain_name
 from swarm.errors import ModelError
 from swarm.text.escaping import printable
 from swarm.vector.flatten import named_parameters
@@ -67,7 +67,9 @@ def check_frozen(model: nn.Module, sketch: bytes, origin: str, local: LocalParam
     except msgspec.DecodeError:
         raise ModelError(f"the run's {SKETCH_NAME} is malformed: its founder must found it again") from None
 
-    tensors = {plain_name(name): tensor for name, tensor in model.named_parameters(remove_duplicate=False)}
+    # The sketched model may be inside wrappers.
+    model = max(nested_models(model), key=lambda inner: len(samples.keys() & _plain_parameters(inner)))
+    tensors = _plain_parameters(model)
     # An adapted layer and its base layer have the same plain name. The base layer comes later, so it is the one kept.
     layers = {plain_name(name): module for name, module in model.named_modules(remove_duplicate=False)}
     readable_dtypes = [tensor.dtype for tensor in tensors.values() if _is_readable(tensor)]
@@ -88,6 +90,10 @@ def check_frozen(model: nn.Module, sketch: bytes, origin: str, local: LocalParam
             f"the model has other frozen weights than the charter's: {faults[0]} ({len(faults):,} of {len(samples):,} "
             f"tensors differ). Load {origin}, or the folder that swarm.frozen_folder(run) returns"
         )
+
+
+def _plain_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
+    return {plain_name(name): tensor for name, tensor in model.named_parameters(remove_duplicate=False)}
 
 
 def _describe_fault(sample: _Sample, tensor: Tensor | None, layer: nn.Module | None, input_dtype: torch.dtype) -> str:

@@ -91,6 +91,7 @@ def describe_in_charter(tensors: Mapping[str, torch.Tensor]) -> Model:
         pytest.param(lambda run: run.make_peft_model(), id="peft"),
         pytest.param(lambda run: run.make_peft_model(run.load_checkpoint(nf4=True), "mine"), id="named, on NF4"),
         pytest.param(lambda run: nn.DataParallel(run.make_peft_model()), id="parallel"),
+        pytest.param(lambda run: nn.ModuleDict({"policy": run.make_peft_model()}), id="in another module"),
         pytest.param(lambda run: load_adapted(run.folder, run.adapter, "nf4"), id="built-in NF4"),
         pytest.param(lambda run: torch.compile(run.make_peft_model(), backend="eager"), id="compiled", marks=LAB),
     ],
