@@ -28,10 +28,10 @@ from peers.machine.scratch import temporary_folder
 from peers.models.state_dict import divide_tensors
 from peers.running.state_folders import is_in_use
 from swarm.charter import files
-from swarm.diloco.handle import Swarm
+from swarm.diloco.handle import Swarm, is_open_here
 from swarm.diloco.library import PathText, join
 from swarm.diloco.local_parameters import LocalParameters, list_names, read_patterns
-from swarm.diloco.model_names import find_slots, saved_name
+from swarm.diloco.model_names import find_slots, match_slots, renamings
 from swarm.errors import ModelError, NetworkError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_listen_address
@@ -82,7 +82,7 @@ def start(
     Raises:
         UsageError: a pattern in `local` matches nothing, or the script has several ranks or was started by a peer.
         ModelError: the run in `state` was founded for another model.
-        StateError: another process hosts this run, or its folder cannot be used.
+        StateError: this run is being hosted already, or its folder cannot be used.
         NetworkError: the port is in use, or the server or the node could not come up.
     """
     _require_lone_process()
@@ -91,6 +91,8 @@ def start(
     tensors = _shared_tensors(model, LocalParameters(model, patterns))
     name = _script_name()
     folder = Path(f"{name}-run" if state is None else state).resolve()
+    if is_open_here(folder / _PEER_STATE_NAME):
+        raise StateError(f"this process hosts the run in {folder} already: call run.close() before you start it again")
     is_new = not (folder / CHARTER_NAME).exists()
 
     try:
@@ -110,7 +112,7 @@ def start(
                 listen=[peer_listen_address(server_address)],
                 max_rounds=max_rounds,
             )
-            run.host = _ScriptHost(folder, patterns, frozenset(map(saved_name, tensors)), is_new, cleanup.pop_all())
+            run.host = _ScriptHost(folder, patterns, frozenset(tensors), is_new, cleanup.pop_all())
             return run
     except KeyboardInterrupt:
         raise KeyboardInterrupt("stopped before training began: start the script again to continue") from None
@@ -133,8 +135,8 @@ class _ScriptHost:
     def local_patterns(self, model: nn.Module, given: Sequence[str]) -> tuple[str, ...]:
         patterns = tuple(dict.fromkeys((*self.patterns, *given)))
         local = LocalParameters(model, patterns)
-        local_names = {saved_name(name) for name, slot in find_slots(model).items() if slot.tensor in local}
-        exposed = sorted(local_names & self.shared_names)
+        shared = match_slots(model, self.shared_names)
+        exposed = sorted(name for name, slot in shared.items() if slot.tensor in local)
         if not exposed:
             return patterns
 
@@ -211,8 +213,8 @@ def _found(folder: Path, tensors: dict[str, Tensor], name: str, round_seconds: f
 
 def _require_same_model(folder: Path, tensors: dict[str, Tensor]) -> None:
     charter = files.read(folder / CHARTER_NAME).charter
-    layout = divide_tensors(tensors, "the model").layout
-    if schema_digest(layout.schema) != charter.model.schema_digest:
+    layouts = (divide_tensors(renamed, "the model").layout for renamed in renamings(tensors))
+    if all(schema_digest(layout.schema) != charter.model.schema_digest for layout in layouts):
         raise ModelError(
             f"the run in {folder} was founded for other tensors than this model shares: restore the earlier model and "
             "`local` to resume it, or give swarm.start another state= to begin a new run"

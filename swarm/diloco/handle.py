@@ -11,24 +11,24 @@ import logging
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, Protocol, Self
 
 from swarm import events
 from swarm.charter import files, signing
 from swarm.charter.manifest import SecureSum
 from swarm.charter.signing import SignedCharter
+from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.diloco.stop_signals import TERMINATION_SIGNALS, StopSignals, exception_for
 from swarm.errors import ModelError, NetworkError, UsageError
 from swarm.events import AnyEvent, NodeStopped, Note
-from swarm.node.lifecycle.spawn import NodeProcess
+from swarm.node.lifecycle.spawn import SECOND_INTERRUPT_AFTER_S, NodeProcess, disconnect
 from swarm.platform.files import open_descriptor
-from swarm.platform.processes import inherited_file, inherited_socket
+from swarm.platform.processes import STOP_SIGNALS, TERMINATED_CODE, inherited_file, inherited_socket
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.disk import read_file
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
@@ -45,11 +45,13 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("tapestry")
 _POLL_S = 0.2
-_LEAVING = b"\nleaving the run after this step; Ctrl+C again interrupts at once\n"
+_LEAVING = b"\nleaving the run after this step; Ctrl+C or SIGTERM again interrupts at once\n"
 _MAX_WARNING_CHARACTERS = 600
 """A warning for the peer's screen is cut to this length, because the node limits what a trainer may send."""
 _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
+_open_runs: "dict[Path, Swarm]" = {}
+"""The runs whose nodes this process has started and not closed yet, by their state folders."""
 
 
 class SupervisedNode:
@@ -82,7 +84,7 @@ class SupervisedNode:
     def close(self) -> None:
         """Close the socket to the node, if this rank has it."""
         if self.control is not None:
-            self.control.close()
+            disconnect(self.control)
 
 
 class FirstRanksNode:
@@ -142,10 +144,18 @@ def log_event(event: AnyEvent) -> None:
             _log.warning("this peer is no longer halted: %s", event.reason)
         case events.EvidenceKept():
             _log.warning("%s", evidence_kept(event.reason, event.evidence))
+        case events.RunEnded():
+            _log.log(logging.INFO if event.is_final else logging.WARNING, "this peer stops: %s", event.reason)
         case events.RolledBack():
             _log.warning("the founders have taken the run back to round %d", event.round)
         case _:
             pass
+
+
+def is_open_here(state: Path) -> bool:
+    """Return whether a run of this process still has a node or a server, as after an earlier cell of a notebook."""
+    run = _open_runs.get(state.resolve())
+    return run is not None and run.has_processes
 
 
 class Swarm:
@@ -174,7 +184,23 @@ class Swarm:
         self._has_left = False
         self._unread_events: list[AnyEvent] = []
         """The events that `__exit__` has collected, which the next call of `events` returns."""
-        self._handles_ctrl_c = False
+        self._folder = state.resolve()
+        self._pid = os.getpid()
+        self._signals = StopSignals(self._on_stop_signal)
+        self._signalled_s: float | None = None
+        """When the first stop signal came."""
+        self._is_closing = False
+
+        atexit.register(self._close_at_exit)
+        if isinstance(node, NodeProcess):
+            _open_runs[self._folder] = self
+        # Ctrl+C needs a `with` block, because it is also a notebook's stop button, after which the loop may continue.
+        if isinstance(node, NodeProcess | FirstRanksNode):
+            self._signals.catch(TERMINATION_SIGNALS)
+
+    def __deepcopy__(self, memo: object) -> Self:
+        """Return this same connection, so that a model which refers to its run can be copied."""
+        return self
 
     @property
     def round(self) -> int:
@@ -232,13 +258,20 @@ class Swarm:
             raise UsageError(
                 "run.wrap was called twice, and a peer trains one model. Wrap several optimizers together, as in "
                 "run.wrap(model, [first, second]), and put several networks into one nn.ModuleDict. TapestryCallback "
-                "calls run.wrap itself"
+                "calls run.wrap itself. To begin anew in a notebook, call run.close() and join again"
             )
         inner = combine_optimizers(optimizer)
         if self._ranks.count > 1 and not is_synchronised(model):
             raise ModelError(
                 f"{self._ranks.count} ranks would train {self._ranks.count} models: put the model into "
                 "DistributedDataParallel, or fully_shard it, before run.wrap"
+            )
+
+        stepped_ids = {id(parameter) for group in inner.param_groups for parameter in group["params"]}
+        if stepped_ids.isdisjoint(map(id, model.parameters())):
+            self._warn(
+                "this optimizer has none of the model's parameters, as happens to a copied or loaded one, so its steps "
+                "are not shared: build it from model.parameters(), and give it the other's state with load_state_dict"
             )
 
         patterns = read_patterns(local)
@@ -285,7 +318,6 @@ class Swarm:
         self._optimizer.score_with = self._score
         momentum_request = MomentumRequest(is_declined=not outer_momentum, tell=self._warn)
         self._optimizer.watch_loop(self.run_id, momentum_request if charter.has_momentum_on_request else None)
-        atexit.register(self._warn_if_unfinished)
         return self._optimizer
 
     def _check_local_is_possible(self) -> None:
@@ -363,6 +395,12 @@ class Swarm:
         """Whether this process has started the node. Otherwise `tapestry join` or the first rank has."""
         return isinstance(self._node, NodeProcess)
 
+    @property
+    def has_processes(self) -> bool:
+        """Whether a node or a server that this process has started may still be running."""
+        is_node_running = isinstance(self._node, NodeProcess) and self._node.exit_code is None
+        return is_node_running or self.host is not None
+
     @cached_property
     def _link(self) -> "TrainerEnd | None":
         """The first rank's link to the node, from which the initial message has been read. None on other ranks."""
@@ -370,9 +408,10 @@ class Swarm:
 
         if self._node.control is None:
             return None
-        link = TrainerEnd(self._node.control)
-        if self.has_own_node:  # under a supervisor, `join` has already read the charter
-            link.await_charter()
+        if not isinstance(self._node, NodeProcess):  # `join` has read the charter, and the supervisor shows any cause
+            return TrainerEnd(self._node.control)
+        link = TrainerEnd(self._node.control, self._node.explain_end)
+        link.await_charter()
         return link
 
     def score_with(self, score: "Callable[[torch.nn.Module], float]") -> None:
@@ -418,6 +457,8 @@ class Swarm:
 
     def _leave(self, error: BaseException | None) -> None:
         """Finish the optimizer unless the loop has ended with `error`, and close the node."""
+        if os.getpid() != self._pid:  # A forked child is ending, and the run is its parent's.
+            return
         optimizer = None if self._has_left else self._optimizer  # only the first call may finish it
         self._has_left = True
         is_clean_end = error is None or (isinstance(error, SystemExit) and not error.code)
@@ -428,18 +469,50 @@ class Swarm:
                 else:
                     self._warn_if_unfinished()
         finally:
-            atexit.unregister(self._warn_if_unfinished)
-            self._release_ctrl_c()
             if optimizer is not None:
                 optimizer.release_loop()
-            self._close_processes()
+            self._close_processes(error)
 
-    def _close_processes(self) -> None:
-        try:
-            self._node.close()
-        finally:
+    def _close_at_exit(self) -> None:
+        """Let the node save its state if the script ends without leaving the run, which would kill it."""
+        if os.getpid() == self._pid:
+            self._has_left = True
+            self._warn_if_unfinished()
+            self._close_processes(None)
+
+    def _close_processes(self, error: BaseException | None) -> None:
+        """Stop the node and the server. Ctrl+C cuts that short, whereas SIGTERM asks for what is happening anyway."""
+        self._is_closing = True
+        self._signals.release([signal.SIGINT])
+        atexit.unregister(self._close_at_exit)
+        is_first_call = _open_runs.get(self._folder) is self
+        if is_first_call:
+            del _open_runs[self._folder]
+
+        with ExitStack() as afterwards:
+            afterwards.callback(self._end_closing)
             if self.host is not None:  # The node needs the server in order to hand over its vote.
-                self.host.close()
+                afterwards.callback(self.host.close)
+            try:
+                self._node.close()
+            except (RuntimeError, SystemExit):
+                # These come from other signal handlers: the script's own, or torch's for a DataLoader's dead worker.
+                self._node.close()
+                raise
+        if is_first_call:
+            self._warn_if_node_failed(error)
+
+    def _end_closing(self) -> None:
+        self._signals.release(TERMINATION_SIGNALS)
+        self._is_closing = False  # A handler of the script's may go on calling ours.
+
+    def _warn_if_node_failed(self, error: BaseException | None) -> None:
+        """Say why the node did not stop cleanly, unless the loop ends with an error that says so."""
+        if not isinstance(self._node, NodeProcess) or self._node.exit_code in (0, TERMINATED_CODE):
+            return
+        explanation = self._node.explain_end()
+        if explanation != str(error):
+            _log.warning("%s", explanation)
 
     def _warn_if_unfinished(self) -> None:
         if self._optimizer is not None and not self._optimizer.is_finished and self._ranks.is_first:
@@ -449,16 +522,14 @@ class Swarm:
             )
 
     def __enter__(self) -> Self:
-        # Only the main thread gets signals. A script's own handler stays, and a supervisor handles Ctrl+C itself.
-        has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        if has_default_handler and is_main_thread and not isinstance(self._node, SupervisedNode):
-            signal.signal(signal.SIGINT, self._end_after_the_step)
-            self._handles_ctrl_c = True
+        if not isinstance(self._node, SupervisedNode):  # A supervisor handles the signals itself.
+            self._signals.catch(STOP_SIGNALS)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._leave(error)
+        if os.getpid() != self._pid:
+            return
         if isinstance(self._node, NodeProcess):
             self._node.outcome()  # waits until its last events have arrived
         self._unread_events = self.events()
@@ -469,17 +540,19 @@ class Swarm:
             level = logging.WARNING if error is not None or was_interrupted else logging.INFO
             _log.log(level, "left the run; saved: %s", saved[-1])
 
-    def _release_ctrl_c(self) -> None:
-        if self._handles_ctrl_c:
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-            self._handles_ctrl_c = False
+    def _on_stop_signal(self, number: int) -> None:
+        """End the run after this step. After a second signal, or if no loop is training, end the script at once."""
+        is_first = self._signalled_s is None
+        if self._signalled_s is None:
+            self._signalled_s = process_s()
+        # Slurm signals every process, and a launcher such as torchrun then passes its own signal on.
+        is_duplicate = not is_first and process_s() - self._signalled_s < SECOND_INTERRUPT_AFTER_S
+        if number != signal.SIGINT and (is_duplicate or self._is_closing):
+            return
+        if not is_first or self._optimizer is None or self._optimizer.is_finished:
+            raise exception_for(number)
 
-    def _end_after_the_step(self, number: int, frame: FrameType | None) -> None:
-        """Handle the first Ctrl+C by ending the run after this step, or at once if no loop is training."""
-        self._release_ctrl_c()
-        if self._optimizer is None or self._optimizer.is_finished:
-            raise KeyboardInterrupt
-        self._optimizer.is_interrupted = True
+        self._optimizer.interrupt(exception_for(number))
         if isinstance(self._node, NodeProcess):  # otherwise the first rank gets the signal too, and asks its node
             self._node.ask_to_stop()
             with suppress(OSError):  # not through `print`, which the signal may have interrupted

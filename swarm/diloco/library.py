@@ -9,6 +9,7 @@ A loop may also end by itself. Leaving the block then hands over its last steps,
 
 In such a block, Ctrl+C ends the loop after its current step. The model then holds the Shared Base, and the node has
 saved its state. `run = swarm.join(...)` with `run.close()` at the end works too, but Ctrl+C then interrupts at once.
+SIGTERM ends the loop after its step in both forms.
 
 Several ranks form one peer, as in `torchrun --standalone --nproc-per-node 8 loop.py`. The loop calls
 `init_process_group()` before `join`, and keeps the ranks in sync with DistributedDataParallel or `fully_shard`.
@@ -32,7 +33,7 @@ from swarm.charter.countries import code_of
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s, unix_s
-from swarm.diloco.handle import FirstRanksNode, SupervisedNode, Swarm, log_event
+from swarm.diloco.handle import FirstRanksNode, SupervisedNode, Swarm, is_open_here, log_event
 from swarm.diloco.ranks import Ranks, discover_ranks
 from swarm.errors import CharterError, NetworkError, PolicyError, UnlabelledDataError, UsageError
 from swarm.net.invite import Invite, decode, encode, expand_invites, prove_secret, secret_in
@@ -136,6 +137,11 @@ def join(
         contacts = expand_invites(joins, run_id, invite=invite)
         decoded_invite = None if invite is None else decode(invite)
         folder = _choose_state_folder(state, decoded_invite)
+        if is_open_here(folder):
+            raise NetworkError(
+                f"this process has joined with the state folder {folder} already: call run.close() before you join "
+                "again, or give a second peer its own state="
+            )
         secret = b"" if invite is None else secret_in(invite)
         has_own_policy = not secret or policy is not None
         if not has_own_policy:
@@ -213,6 +219,7 @@ def _start_node(config: NodeConfig) -> tuple[NodeProcess, SignedCharter]:
             # have got as far as saving a charter, however.
             with suppress(CharterError, UsageError):
                 require_label(config.policy, files.read(Path(config.state, "charter.toml")).charter)
+            raise NetworkError(str(error).replace("--state", "state=")) from None  # it names the command's option
         raise
     return node, signed
 

@@ -8,8 +8,8 @@ A *rank* is one of the trainer's processes, of which there is one for each devic
 that one round averages. Shapes: N elements of the whole model, F of a fragment.
 """
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 
 import torch
 from torch import nn
@@ -67,6 +67,8 @@ class LocalModel:
         self._has_waited = training.waits
         """Whether the loop was to wait after its last update."""
         self._is_secure = False
+        self.is_in_transition = False
+        """Whether the weights are being exchanged, or an exception has cut that short. They give no update then."""
 
         self.weights = tensor_spans(named)
         """Each tensor, with its position in the run's vector."""
@@ -119,11 +121,13 @@ class LocalModel:
             self.gradients.write_update(update_F, steps, self.base_N)
             return
 
+        self.is_in_transition = True
         self.inner_steps.take_update(fragment, update_F, keeps_training=not waits)
         # Running statistics remember earlier batches, which must not be in the next secure sum too.
         if self._is_secure and not waits:
             self.inner_steps.reset_statistics(fragment)
             self._buffers.write()
+        self.is_in_transition = False
 
     # --- loading bases ------------------------------------------------------------------------------------------------
 
@@ -135,6 +139,7 @@ class LocalModel:
             previous_round: The round that the loop has trained for so far, or 0 before the first base.
             steps: The inner steps since the last update.
         """
+        self.is_in_transition = True
         self.base_N = self._shared.base(base.table)
         check_length(self._named, self.base_N)
         drop_gathered_weights(self.module)
@@ -158,6 +163,7 @@ class LocalModel:
             # On later ranks, `inner_steps` covers only the sharded parameters.
             write_spans(self.base_N, () if self._ranks.is_first else self._replicated)
             self._buffers.write()
+        self.is_in_transition = False
 
     def restore_base(self) -> None:
         """Load the newest base into the model, discarding all changes since."""
@@ -165,6 +171,12 @@ class LocalModel:
         write_spans(self.base_N, self.weights)
         self._buffers.write()
 
-    def temporarily_load(self, base_N: Readable) -> AbstractContextManager[nn.Module]:
-        """Return a context manager inside which the model holds `base_N` instead of its own weights."""
-        return temporarily_load(self.module, self.weights, base_N, self._buffers)
+    @contextmanager
+    def temporarily_load(self, base_N: Readable) -> Generator[nn.Module]:
+        """Let the model hold `base_N` instead of its own weights for the duration of a `with` block."""
+        self.is_in_transition = True
+        try:
+            with temporarily_load(self.module, self.weights, base_N, self._buffers) as module:
+                yield module
+        finally:
+            self.is_in_transition = False

@@ -20,10 +20,11 @@ that one round averages. The suffix `_N` marks a vector of the whole model.
 """
 
 import logging
+import operator
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from typing import Any, SupportsFloat, TypeVar
+from typing import Any, SupportsFloat, SupportsIndex, TypeVar
 
 import torch
 from msgspec.structs import replace
@@ -51,6 +52,7 @@ from swarm.diloco.weight_checks import REPLACED, WeightChecks
 from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import (
+    LAST_ROUND,
     Account,
     Base,
     Busy,
@@ -78,7 +80,8 @@ _log = logging.getLogger("tapestry")
 _POLL_S = 0.2
 _UNCOUNTED_STEPS_WARNING = 100
 """After this many steps of the inner optimizers without `count_step`, the loop has evidently forgotten to call it."""
-_INTERRUPTED = "Ctrl+C has ended the wait for their round"
+_INTERRUPTED = "Ctrl+C or another signal has ended the wait for their round"
+_CUT_OFF = "the loop was interrupted while Tapestry was changing its weights"
 
 
 class _UpdateRequest(Enum):
@@ -192,7 +195,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.outer_step: OuterStep | None = None
         """The settings of the last adaptive outer step, which adjust the inner weight decay and momentum."""
         self.is_interrupted = False
-        """Whether a person has asked the loop to end."""
+        """Whether Ctrl+C or another signal has asked the loop to end."""
+        self._interruption: BaseException = KeyboardInterrupt()
 
         # A user's own loop may step the inner optimizers directly, which hooks on them reveal.
         self._hooks: list[RemovableHandle] = []
@@ -222,6 +226,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
         end.send(TrainerHello(self._model.schema_digest()))
         self._wait_for_node()
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        """Save or copy the inner optimizer in place of this one, whose link to the node cannot be duplicated."""
+        # Unlike a function of ours, this one lets the file be loaded where Tapestry is not installed.
+        return operator.getitem, ((self.inner,), 0)
 
     # The groups and the state are the inner optimizer's own, so that schedulers reach it. They are looked up on every
     # access, because `load_state_dict` replaces both.
@@ -413,6 +422,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             ModelError: The loop has loaded weights since `run.wrap`.
             NetworkError: The node process has ended.
             KeyboardInterrupt: Ctrl+C has stopped this peer, but the loop has ignored `is_finished`.
+            SystemExit: The same after SIGTERM.
         """
         self._before_inner_step()
         self._is_in_step = True
@@ -652,6 +662,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case Stop():
                 self._model.base_N = self._shared.base(message.table)
                 self._stop_at(message.round)
+                self._warn_if_stopped_from_outside(message)
                 if self._local_keeper is not None:
                     self._local_keeper.on_stop(message)
                 if self._last_steps is not None:
@@ -703,6 +714,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
         has_local_diverged = self._local_keeper is not None and self._local_keeper.on_base(base)
         if base.is_fresh or has_local_diverged:
             self.state.clear()
+        for part in hookable_parts(self.inner):
+            # L-BFGS would take the gradient's change across a new base for the effect of its own last step.
+            if isinstance(part, torch.optim.LBFGS):
+                part.state.clear()
         self._model.load_base(base, previous_round=self._round, steps=self.steps)
         self._weight_checks.after_new_base()
 
@@ -735,6 +750,16 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._request = _UpdateRequest.WHEN_DUE
 
     # --- ending -------------------------------------------------------------------------------------------------------
+
+    def interrupt(self, exception: BaseException) -> None:
+        """Note that a signal has asked the loop to end. A step after the peer has finished then raises `exception`."""
+        self.is_interrupted = True
+        self._interruption = exception
+
+    def _warn_if_stopped_from_outside(self, stop: Stop) -> None:
+        is_expected = stop.reason == LAST_ROUND or self.is_interrupted
+        if not is_expected and self._weight_checks.is_watching and self._ranks.is_first:
+            _log.warning("this peer's node was told to stop, so the loop is finished after round %d", stop.round)
 
     def finish(self, *, is_secure: bool) -> None:
         """Hand over the last steps of a loop that has ended, wait for their round, and load the Shared Base.
@@ -780,6 +805,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def _hand_over_last_steps(self, last_steps: LastSteps) -> None:
         """Serve the node until no steps are left to hand over or to wait for, or until a wait has taken too long."""
+        # A script's own signal handler may have left the run at any point.
+        if self._ranks.any(condition=self._model.is_in_transition):
+            last_steps.give_up(_CUT_OFF)
+            return
         if self._weight_checks.are_weights_replaced():
             last_steps.give_up(f"{REPLACED}, so nothing more was handed in")
 
@@ -891,7 +920,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def _warn_of_step_alone(self) -> None:
         if self.is_interrupted:
-            raise KeyboardInterrupt
+            raise self._interruption
         if not self._has_stepped_alone and self._ranks.is_first:
             _log.warning(
                 "this peer has finished with round %d, so further steps are not shared, and leaving the run puts the "

@@ -28,6 +28,9 @@ class OptimizerList(torch.optim.Optimizer):
         common = {key: value for key, value in first_defaults.items() if all(key in part.defaults for part in parts)}
         self.__setstate__({"defaults": common})  # torch's constructor would make groups and a state of its own
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OptimizerList, (self.parts,)
+
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # pyright: ignore[reportIncompatibleVariableOverride]
         return [group for part in self.parts for group in part.param_groups]

@@ -13,8 +13,8 @@ from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import FromNode, FromTrainer, read_order
 
-_NODE_GONE = b"gone"
-"""What the first rank broadcasts instead of a message if the node has ended."""
+_NODE_GONE = b"gone:"
+"""If the node has ended, the first rank broadcasts this and the cause instead of a message."""
 
 
 class RankedEnd(TrainerEnd):
@@ -54,12 +54,12 @@ class RankedEnd(TrainerEnd):
             except NetworkError as error:
                 # Raising here would leave the other ranks waiting for the broadcast.
                 first_rank_error = error
-                return _NODE_GONE
+                return _NODE_GONE + str(error).encode(errors="replace")
             return b"" if message is None else msgspec.json.encode(message)
 
         data = self._ranks.broadcast_bytes(read_on_first_rank)
         if first_rank_error is not None:
             raise first_rank_error
-        if data == _NODE_GONE:
-            raise NetworkError("the node process has ended; the first rank says why")
+        if data.startswith(_NODE_GONE):
+            raise NetworkError(data.removeprefix(_NODE_GONE).decode())
         return read_order(data) if data else None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import sys
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -28,9 +29,8 @@ _log = logging.getLogger("tapestry")
 _COLLECTIVE_TIMEOUT = timedelta(days=30)
 """Ranks wait while the first one waits for a round or packs a large text. Their parent process notices any deaths."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-# `torchrun` sets these two variables for the processes that it starts.
 _WORLD_SIZE_VARIABLE = "WORLD_SIZE"
-_RANK_VARIABLE = "RANK"
+"""`torchrun` sets this variable for the processes that it starts."""
 BOARD_VARIABLE = "TAPESTRY_RANKS_FD"
 """Holds the descriptor of the *board*, which has a byte for each rank. The process that started the ranks reads it."""
 WAITING = 1
@@ -149,7 +149,10 @@ class Ranks:
 
             with report_waiting(self.number):
                 for tensor in tensors:
-                    dist.broadcast(tensor, source)
+                    contiguous = tensor.contiguous()  # A collective takes a tensor's memory as one block.
+                    dist.broadcast(contiguous, source)
+                    if contiguous is not tensor:
+                        tensor.copy_(contiguous)
 
     def add_up(self, tensors: Iterable[torch.Tensor]) -> None:
         """Replace each tensor by its sum over all ranks, in place."""
@@ -177,6 +180,7 @@ def discover_ranks() -> Ranks:
     """
     count = int(os.environ.get(_WORLD_SIZE_VARIABLE, "1"))
     if count == 1:
+        _warn_of_unannounced_ranks()
         return ALONE
     import torch.distributed as dist
 
@@ -187,7 +191,7 @@ def discover_ranks() -> Ranks:
         )
         return ALONE
 
-    ranks = create_ranks(int(os.environ[_RANK_VARIABLE]), count)
+    ranks = create_ranks(dist.get_rank(), count)
     # Ranks open the first one's files by its process id. Elsewhere, that id would name an unrelated process.
     namespaces = set(ranks.gather(_pid_namespace().encode()))
     if len(namespaces) > 1:
@@ -196,6 +200,20 @@ def discover_ranks() -> Ranks:
             "hosts takes part through a gateway, `tapestry join INVITE --cluster DIR` (docs/guides/clusters.md)"
         )
     return ranks
+
+
+def _warn_of_unannounced_ranks() -> None:
+    """Warn the ranks of `mp.spawn`. They are not simply taken for one peer, because only some of them may join."""
+    if "torch" not in sys.modules:
+        return
+    import torch.distributed as dist
+
+    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+        _log.warning(
+            'one of %(count)d ranks joins as a peer of its own: for one peer, set os.environ["WORLD_SIZE"] = '
+            '"%(count)d" on all ranks before swarm.join(), as torchrun does',
+            {"count": dist.get_world_size()},
+        )
 
 
 def _pid_namespace() -> str:

@@ -29,7 +29,7 @@ from swarm.node.lifecycle import driver_errors, sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.platform.files import nameless_file
 from swarm.platform.memory import make_shared_fd
-from swarm.platform.processes import signal_name, start_child
+from swarm.platform.processes import KILLED_CODE, signal_name, start_child
 from swarm.platform.program import Program
 from swarm.sandbox import landlock, levels
 from swarm.sandbox.spec import CAUSE
@@ -46,6 +46,11 @@ CUT_OFF = events.Note(
     "start this peer again",
     is_warning=True,
 )
+_OVERDUE = (
+    "it did not stop in time and was killed, so it may lack its last checkpoint and still be a voter. Committed rounds "
+    "are safe. If rounds pause, start this peer again"
+)
+_KILLED = "it was killed from outside, perhaps because memory ran out. Start again to resume"
 
 
 class Inspect(msgspec.Struct, frozen=True, tag=True):
@@ -205,6 +210,7 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
         self.hand_over_s = 0.0
         """The time that any limit on stopping must allow for the hand-over of the node's vote."""
         self._saves_until_s = 0.0
+        self._was_overdue = False
         self.on_event: events.Sink = lambda event: None
         """Called with each event as it arrives, from another thread."""
 
@@ -249,6 +255,22 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
         cause = read_cause(bytes(self._stderr_tail), code)
         return code, cause or f"the node process {describe_exit(code)}"
 
+    def explain_end(self) -> str:
+        """Return why the node has ended, for a trainer in this process. A node may close its socket a little sooner."""
+        try:
+            self._process.wait(STOP_LIMIT_S)
+        except subprocess.TimeoutExpired:
+            return "the node process has closed its connection, and is still stopping"
+
+        code, _ = self.outcome()
+        if code == KILLED_CODE:
+            cause = _OVERDUE if self._was_overdue else _KILLED
+        elif code == 0:
+            cause = "it was stopped. Join again to resume"
+        else:
+            cause = read_cause(bytes(self._stderr_tail), code) or f"it {describe_exit(code)}"
+        return f"the node process has ended: {cause}"
+
     def ask_to_stop(self) -> None:
         """Ask the node to leave the swarm cleanly."""
         self._process.terminate()
@@ -259,13 +281,14 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
 
     def close(self) -> None:
         """Let the node leave cleanly, and kill it if that takes `STOP_LIMIT_S` longer than its hand-over."""
-        self.control.close()  # The node must not wait for a step of a trainer that runs in this process.
+        disconnect(self.control)  # The node must not wait for a step of a trainer that runs in this process.
         self.ask_to_stop()
 
         asked_s = process_s()
         while self._process.poll() is None:
             is_overdue = process_s() - asked_s > STOP_LIMIT_S + self.hand_over_s
             if is_overdue and not self.is_saving:
+                self._was_overdue = True
                 self._process.kill()
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_TICK_S)
@@ -302,6 +325,13 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
             for line in lines:
                 self._stderr_tail += line
                 del self._stderr_tail[:-_KEPT_ERRORS_BYTES]
+
+
+def disconnect(control: socket.socket) -> None:
+    """Close a trainer's socket so that its node notices, although forked workers may hold copies of it."""
+    with suppress(OSError):  # It is closed already, or the node has ended.
+        control.shutdown(socket.SHUT_RDWR)
+    control.close()
 
 
 def write_cause(error: TapestryError) -> None:

@@ -45,10 +45,14 @@ _PLAN_IS_DONE = (
 
 
 class TrainerEnd:
-    """The trainer's end of the socket. Its methods block, and raise `NetworkError` once the node process has ended."""
+    """The trainer's end of the socket. Its methods block, and raise `NetworkError` once the node process has ended.
 
-    def __init__(self, control: socket.socket) -> None:
+    `explain_end` returns that error's message. Only the node's parent knows the cause.
+    """
+
+    def __init__(self, control: socket.socket, explain_end: Callable[[], str] = lambda: _NODE_GONE) -> None:
         self._control = control
+        self._explain_end = explain_end
         self._buffer = b""
 
     def send(self, message: messages.FromTrainer) -> None:
@@ -56,7 +60,7 @@ class TrainerEnd:
         try:
             self._control.sendall(msgspec.json.encode(message) + b"\n")
         except OSError:
-            raise NetworkError(_NODE_GONE) from None
+            raise NetworkError(self._explain_end()) from None
 
     def receive(self) -> messages.FromNode:
         """Wait for the next message."""
@@ -66,7 +70,7 @@ class TrainerEnd:
             with suppress(OSError):
                 data = self._control.recv(_READ_BYTES)
             if not data:
-                raise NetworkError(_NODE_GONE)
+                raise NetworkError(self._explain_end())
             pieces.append(data)
         line, self._buffer = b"".join(pieces).split(b"\n", 1)
         return messages.read_order(line)
@@ -98,7 +102,7 @@ class TrainerEnd:
         with suppress(OSError):
             if self._control.recv(1, socket.MSG_PEEK):
                 return True
-        raise NetworkError(_NODE_GONE)
+        raise NetworkError(self._explain_end())
 
     def _is_readable(self, limit_s: float | None) -> bool:
         readable, _, _ = select.select([self._control], [], [], limit_s)

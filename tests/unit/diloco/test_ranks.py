@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
@@ -20,7 +21,9 @@ from safetensors.numpy import load_file
 from swarm.charter import files
 from swarm.charter.manifest import Training
 from swarm.charter.needs import with_needs
+from swarm.diloco.ranked_end import RankedEnd
 from swarm.diloco.ranks import ALONE, discover_ranks
+from swarm.errors import NetworkError
 from swarm.node.training.messages import Base, Begin
 from swarm.sandbox.start import CONTROL_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.local_folder import PARAMETERS_NAME, local_folder
@@ -127,6 +130,29 @@ def test_processes_without_a_process_group_are_separate_peers(monkeypatch: pytes
     monkeypatch.setenv("RANK", "3")
 
     assert discover_ranks() is ALONE
+
+
+def test_all_ranks_learn_why_the_node_has_ended() -> None:
+    sent: list[bytes] = []
+    dead_link = Mock(receive=Mock(side_effect=NetworkError("the disk is full")))
+    first = RankedEnd(dead_link, Mock(broadcast_bytes=lambda make: sent.append(make())))
+    second = RankedEnd(None, Mock(broadcast_bytes=lambda _: sent.pop()))
+
+    for link in (first, second):
+        with pytest.raises(NetworkError, match=r"^the disk is full$"):
+            link.receive()
+
+
+def test_ranks_that_no_launcher_has_announced_are_told_how_to_form_one_peer(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """`mp.spawn` sets no variables."""
+    monkeypatch.delenv("WORLD_SIZE", raising=False)
+    monkeypatch.setattr("torch.distributed.is_initialized", lambda: True)
+    monkeypatch.setattr("torch.distributed.get_world_size", lambda: 4)
+
+    assert discover_ranks() is ALONE
+    assert 'os.environ["WORLD_SIZE"] = "4"' in caplog.text
 
 
 @LONG

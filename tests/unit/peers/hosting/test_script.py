@@ -133,6 +133,20 @@ def test_local_tensors_that_only_wrap_names_are_refused_and_only_a_new_run_is_re
     assert host.folder.exists() == is_resumed
 
 
+def test_a_wrapper_does_not_hide_that_a_local_tensor_is_in_the_initial_weights(host: Host) -> None:
+    model = make_model()
+
+    with pytest.raises(swarm.UsageError, match="initial weights would share"), host.start(model) as run:
+        run.wrap(nn.ModuleDict({"net": model}), torch.optim.AdamW(model.parameters()), local=["net.head"])
+
+
+def test_a_run_resumes_with_a_wrapper_around_its_model(host: Host) -> None:
+    with host.start(make_model()) as first:
+        pass
+    with host.start(nn.ModuleDict({"net": make_model()})) as second:
+        assert second.run_id == first.run_id
+
+
 def test_a_folder_with_other_files_is_left_alone(host: Host) -> None:
     host.folder.mkdir()
     (host.folder / "notes.txt").touch()
