@@ -11,27 +11,28 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from swarm.diloco.module_hooks import can_read_values, keep_out_of_copies
+
 _STEPS = 3
 _SAMPLED_VALUES = 4096
 _CHECKSUM_BYTES = 4
 
 
 class FirstBatches:
-    """Watches the first inputs that a model gets with gradients, in each of a loop's first steps.
-
-    A model is copied and pickled with its hooks, so this object holds only plain values.
-    """
+    """Watches the first inputs that a model gets with gradients, in each of a loop's first steps."""
 
     def __init__(self, model: nn.Module, run_id: str) -> None:
         self.checksum = 0
         """It is 0 until the steps are made, and stays so if no batches were seen. It differs from run to run."""
         self._run_id = run_id
-        self._original_id = id(self)
         self._steps = 0
         self._digest_by_step: dict[int, bytes] = {}
         # Some loops, such as Lightning's and those of GANs, call only the model's parts.
         modules = (module for module in (model, *model.children()) if not isinstance(module, torch.jit.ScriptModule))
-        self._hooks = [module.register_forward_pre_hook(self._on_inputs, with_kwargs=True) for module in modules]
+        self._hooks = [
+            keep_out_of_copies(module.register_forward_pre_hook(self._on_inputs, with_kwargs=True))
+            for module in modules
+        ]
 
     def on_step(self) -> None:
         """Count a step, and compute the checksum after the last one that is watched."""
@@ -51,13 +52,7 @@ class FirstBatches:
             hook.remove()
 
     def _on_inputs(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        # Reading values would break a graph.
-        if torch.compiler.is_compiling() or torch.jit.is_tracing():  # pyright: ignore[reportPrivateImportUsage]
-            return
-        if id(self) != self._original_id:  # This is a copy of the model, such as a moving average.
-            self.close()
-            return
-        if self._steps in self._digest_by_step or not torch.is_grad_enabled():
+        if not can_read_values() or self._steps in self._digest_by_step or not torch.is_grad_enabled():
             return
 
         digest = hashlib.sha256()
@@ -77,9 +72,7 @@ def _tensors_in(value: Any) -> Iterator[Tensor]:
 
 
 def _sample(tensor: Tensor) -> bytes:
-    """Return evenly spaced values of a tensor. It is empty during the capture of a CUDA graph, which allows no copy."""
-    if tensor.is_cuda and torch.cuda.is_current_stream_capturing():
-        return b""
+    """Return evenly spaced values of a tensor."""
     values: Any = tensor.detach().flatten()
     # An odd stride does not keep hitting the same column, which may be padding.
     stride = values.numel() // _SAMPLED_VALUES | 1

@@ -23,10 +23,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+from torch import Tensor
 
 from swarm.diloco.layout import is_statistic
 from swarm.diloco.ranks import Ranks
-from swarm.errors import ModelError
 from swarm.vector.bfloat16 import Bfloat16Bits, from_bfloat16, to_bfloat16
 from swarm.vector.flatten import TensorPiece, TensorSpan, read_pieces, write_pieces, write_spans
 from swarm.vector.grid import Fragments, Grid, Readable, Vector, Writable
@@ -53,9 +53,6 @@ class InnerSteps:
     """Tracks the steps that a model, or one rank's part of it, has made since its last update.
 
     A base is only borrowed. It must stay unchanged until the call that passes the next one has returned.
-
-    Raises:
-        ModelError: A parameter is not contiguous, and so cannot be cut into fragments.
     """
 
     def __init__(self, weights: Sequence[TensorSpan], base_N: Readable, fragments: Fragments | None = None) -> None:
@@ -69,10 +66,6 @@ class InnerSteps:
         """The last update's fragment, while training is paused. Its anchor equals its weights, so it is not stored."""
         self._spare_anchor: _Anchor = None
         """The memory of a discarded anchor, for reuse."""
-
-        scattered = [span.name for span in weights if not span.tensor.is_contiguous()]
-        if scattered and self._fragments.count > 1:
-            raise ModelError(f"{scattered[0]} is not contiguous: call .contiguous() on it before run.wrap")
 
     def begin(self, base_N: Readable) -> None:
         """Load a base into the model, discarding all steps."""
@@ -158,12 +151,11 @@ class InnerSteps:
                 np.add(rebased_n, unsent_n, out=next_anchor[self._slice_in_fragment(piece)])
             yield piece, rebased_n
 
-    def first_changed_tensor(self) -> str | None:
-        """Return the name of the first tensor that differs from the base, or None if none does."""
+    def changed_tensors(self) -> Iterator[str]:
+        """Yield the names of the tensors that differ from the base, in order. A large one may appear repeatedly."""
         for piece, weights_n in read_pieces(_all_pieces(self._weights)):
             if not np.array_equal(weights_n, self._rounded_base(piece)):
-                return piece.span.name
-        return None
+                yield piece.span.name
 
     # --- anchors ------------------------------------------------------------------------------------------------------
 
@@ -214,7 +206,7 @@ class InnerSteps:
         for span in self._weights:
             if span.start >= chunks.stop * chunk_elements or span.stop <= chunks.start * chunk_elements:
                 continue
-            for piece in span.pieces(chunk_elements):
+            for piece in _pieces_within_chunks(span, chunk_elements):
                 if piece.in_vector.start // chunk_elements in chunks:
                     yield piece
 
@@ -239,6 +231,32 @@ def copy_from_first(weights: Sequence[TensorSpan], ranks: Ranks) -> None:
         return np.frombuffer(ranks.broadcast_bytes(values_n.tobytes), np.float32)
 
     write_pieces((piece, broadcast(values_n)) for piece, values_n in read_pieces(_all_pieces(weights)))
+
+
+def _pieces_within_chunks(span: TensorSpan, chunk_elements: int) -> Iterator[TensorPiece]:
+    """Cut a span into pieces that cross no chunk boundary, whatever its tensor's memory format."""
+    tensor = span.tensor
+    if tensor.is_contiguous():
+        yield from span.pieces(chunk_elements)
+        return
+
+    # A tensor in a format such as `channels_last` has no flat view, so each piece is a block of it.
+    start = span.start
+    while start < span.stop:
+        left_in_chunk = chunk_elements - start % chunk_elements
+        block = _largest_block(tensor, start - span.start, left_in_chunk)
+        stop = start + block.numel()
+        yield from TensorSpan(span.name, block, start, stop).pieces(chunk_elements)
+        start = stop
+
+
+def _largest_block(tensor: Tensor, start: int, max_elements: int) -> Tensor:
+    """Return the longest slice of a tensor whose elements are consecutive in its flattened form, from `start` on."""
+    row_elements = tensor.numel() // len(tensor)
+    row, start_in_row = divmod(start, row_elements)
+    if start_in_row == 0 and row_elements <= max_elements:
+        return tensor[row : row + max_elements // row_elements]
+    return _largest_block(tensor[row], start_in_row, max_elements)
 
 
 def _all_pieces(weights: Sequence[TensorSpan]) -> Iterator[TensorPiece]:

@@ -9,13 +9,12 @@ alone proves nothing, and comparing all weights in every step would be slow. Two
 The second sign finds checkpoints that are copied into the parameters directly.
 """
 
-from collections.abc import Iterable, Sequence
-from typing import Any
-from weakref import WeakSet
+from collections.abc import Collection, Iterable, Sequence
 
 import torch
 from torch import Tensor, nn
 
+from swarm.diloco.module_hooks import keep_out_of_copies
 from swarm.vector.flatten import TensorSpan
 
 _SAMPLED_TENSORS = 8
@@ -24,8 +23,6 @@ _JUMP_STEPS = 2.0
 """A jump is longer than this many steps. Clipping undoes at most one step, once the weights are in range."""
 _STEP_DECAY = 0.9
 """How slowly the length of a step is forgotten. Optimizers that take turns move different weights."""
-
-_guards: "WeakSet[WeightGuard]" = WeakSet()
 
 
 class WeightGuard:
@@ -43,9 +40,7 @@ class WeightGuard:
 
         # Detecting jumps.
         stepped_ids = set(map(id, stepped))
-        trained = [span for span in self._weights if id(span.whole) in stepped_ids and span.whole.requires_grad]
-        stride = len(trained) // _SAMPLED_TENSORS + 1
-        self._sampled = trained[::stride]
+        self._trained = [span for span in self._weights if id(span.whole) in stepped_ids and span.whole.requires_grad]
         self._last_sample: Tensor | None = None
         self._step_length = torch.zeros(())
         self._has_seen_step = False
@@ -56,9 +51,10 @@ class WeightGuard:
         # Detecting loads.
         self._fingerprints_before_load: list[tuple[bool, int]] | None = None
         self._was_loaded = False
-        self.module_ids = set(map(id, model.modules()))
-        self._hooks = [module.register_load_state_dict_pre_hook(_announce_load) for module in model.modules()]
-        _guards.add(self)
+        self._hooks = [
+            keep_out_of_copies(module.register_load_state_dict_pre_hook(self._before_load))
+            for module in model.modules()
+        ]
 
     @property
     def is_tripped(self) -> bool:
@@ -70,7 +66,12 @@ class WeightGuard:
         """Like `is_tripped`, but only as far as that is known without waiting for an accelerator."""
         return self._was_loaded or (self._has_jumped.is_cpu and bool(self._has_jumped))
 
-    def before_load(self) -> None:
+    def exempt(self, names: Collection[str]) -> None:
+        """Look for no jumps in these tensors, because the model changes them itself between steps."""
+        self._trained = [span for span in self._trained if span.name not in names]
+        self._last_sample = None
+
+    def _before_load(self, *_: object) -> None:
         """Remember the weights as the steps have left them, before `load_state_dict` overwrites them."""
         if self._fingerprints_before_load is None:
             self._fingerprints_before_load = self._fingerprints()
@@ -102,18 +103,12 @@ class WeightGuard:
         """Remove the hooks from the model."""
         for hook in self._hooks:
             hook.remove()
-        _guards.discard(self)
 
     def _measure_change(self) -> Tensor:
         """Take a new sample of the weights, and return its difference from the previous one."""
-        pieces = [_sample_elements(span.tensor) for span in self._sampled]
-        if not pieces:
-            pieces = [torch.zeros(1)]
-        device = pieces[0].device
-
-        # Diverged weights are for the node to refuse, and must not spoil later comparisons here.
-        sample = torch.cat([piece.to(device, torch.float32) for piece in pieces]).nan_to_num(0.0, 0.0, 0.0)
-        previous = sample if self._last_sample is None else self._last_sample.to(device)
+        stride = len(self._trained) // _SAMPLED_TENSORS + 1
+        sample = sample_weights(self._trained[::stride])
+        previous = sample if self._last_sample is None else self._last_sample.to(sample.device)
         self._last_sample = sample
         return sample - previous
 
@@ -123,19 +118,27 @@ class WeightGuard:
         return [(span.is_shard or id(span.whole) in current_ids, _checksum(span.tensor)) for span in self._weights]
 
 
-def _announce_load(module: nn.Module, *_: Any) -> None:
-    """Tell a module's guards that it is loading. This is no method, as hooks are copied and pickled with a model."""
-    for guard in _guards:
-        if id(module) in guard.module_ids:
-            guard.before_load()
+def sample_weights(weights: Sequence[TensorSpan]) -> Tensor:
+    """Return a few elements of each tensor as one vector, on the device of the first."""
+    pieces = [_sample_elements(span) for span in weights]
+    if not pieces:
+        return torch.zeros(1)
+    device = pieces[0].device
+    # Diverged weights are for the node to refuse, and must not spoil later comparisons here.
+    return torch.cat([piece.to(device, torch.float32) for piece in pieces]).nan_to_num(0.0, 0.0, 0.0)
 
 
-def _sample_elements(tensor: Tensor) -> Tensor:
+def sample_size(span: TensorSpan) -> int:
+    """Return how many of a tensor's elements `sample_weights` takes."""
+    return min(_ELEMENTS_PER_TENSOR, span.stop - span.start)
+
+
+def _sample_elements(span: TensorSpan) -> Tensor:
     """Return a view of evenly spaced elements of a tensor, whatever its memory format."""
-    count = min(_ELEMENTS_PER_TENSOR, tensor.numel())
+    count = sample_size(span)
     # An odd stride does not stay in one column of a matrix.
-    stride = (tensor.numel() // count - 1) | 1
-    return tensor.as_strided((count,), (stride,))
+    stride = ((span.stop - span.start) // count - 1) | 1
+    return span.tensor.as_strided((count,), (stride,))
 
 
 def _checksum(tensor: Tensor) -> int:

@@ -59,7 +59,6 @@ def test_a_copy_of_a_watched_model_loses_the_hooks() -> None:
     FirstBatches(model, "run")
     average = copy.deepcopy(model)
 
-    average(torch.ones(8))
-
     assert not average._forward_pre_hooks
+    assert not average._forward_pre_hooks_with_kwargs
     assert model._forward_pre_hooks

@@ -309,7 +309,7 @@ def test_weight_clipping_and_a_moving_average_count_as_training(
 ) -> None:
     with serve_in_background(node, initial_N), run:
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=0.05))
-        average = pickle.loads(pickle.dumps(model))  # this copy includes the hooks that `wrap` has added
+        average = pickle.loads(pickle.dumps(model))
         for _ in range(2 * ROUND_STEPS + 2):
             train(model, optimizer, steps=1)
             for parameter in model.parameters():
