@@ -12,7 +12,6 @@ from functools import partial
 import numpy as np
 import torch
 
-from peers.models.model import build
 from peers.models.outline import Outline, Relocate, weightless
 from peers.models.progress import Notify, progress_reporter, report_nothing
 from swarm.charter.components import outer_rule
@@ -53,6 +52,8 @@ def initial_state(
     notify: Notify = report_nothing,
 ) -> InitialState:
     """Return the initial state with the random weights of `build`. Raises ModelError, or what `allocate` raises."""
+    from peers.models.model import build  # It imports transformers, which a founder's own model does not need.
+
     with weightless():
         outline = Outline(partial(build, config_json))
     base_N, relocate = allocate_base_for(outline.parameters, allocate, notify)
