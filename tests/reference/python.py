@@ -32,7 +32,11 @@ _OPTIMIZER_HOOKS = (
     "stored_base_N",
 )
 """The members of `SwarmOptimizer` through which Tapestry's own trainers attach to it."""
-_HIDDEN_MEMBERS = {"SwarmOptimizer": _OPTIMIZER_HOOKS, "DiLoCo": ("offer", "average")}
+_HIDDEN_MEMBERS = {
+    "Swarm": ("has_processes",),
+    "SwarmOptimizer": (*_OPTIMIZER_HOOKS, "interrupt"),
+    "DiLoCo": ("offer", "average"),
+}
 _SIGNATURE_WIDTH = 80
 """A longer signature gets one line for each parameter."""
 
