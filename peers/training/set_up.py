@@ -44,6 +44,7 @@ from peers.training.frozen_weights import FrozenWeights
 from peers.training.held_out import make_vote_scorer
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.parallel import start_devices
+from peers.training.spare_core import borrowing_spare_core
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.corpora import mailbox
@@ -206,7 +207,8 @@ def _build_model(
     with weightless():  # Random weights would take seconds to draw, and the Shared Base replaces them anyway.
         model = build_to_train(charter.model.config_json)
     if not is_sharded and mode_selector.memory_mode == "float32":  # The step allocates the other forms.
-        fill_with_zeros(model)
+        with borrowing_spare_core(setup):
+            fill_with_zeros(model)
     return _BuiltModel(model=model, is_sharded=is_sharded, mode_selector=mode_selector)
 
 

@@ -35,6 +35,7 @@ from peers.training.provided_feed import ProvidedFeed
 from peers.training.replay_feed import ReplayFeed
 from peers.training.sequence_scoring import Passes
 from peers.training.shared_loss import CorpusLoss, follow_recorded_loss
+from peers.training.spare_core import borrowing_spare_core
 from peers.training.spot_checks import SpotChecker
 from peers.training.state.inner_state import InnerState, usable_digests
 from peers.training.state.recent_steps import RecentStepsWriter
@@ -307,7 +308,8 @@ def _keep_recent_steps(context: TrainerContext, optimizer: SwarmOptimizer) -> No
 
 def _load_optimizer_state(context: TrainerContext, step: InnerStep) -> StateKeeper:
     """Allocate the inner optimizer's state, load what an earlier trainer saved into it, and return its keeper."""
-    context.run_when_memory_allows(step.make_states)
+    with borrowing_spare_core(context.options):
+        context.run_when_memory_allows(step.make_states)
 
     digest, *convertible = _usable_digests(context)
 

@@ -266,7 +266,9 @@ def first_step() -> Rows:
 
     The first step is not the end of the start: the trainer then scores the Shared Base, which the script does not, so
     the table also has the second step. After 15 seconds the trainer has a low priority, and then gets little of a busy
-    machine. The script computes on both cores, and the volunteer on one.
+    machine. The script computes on both cores. The volunteer allocates its memory on both, and computes on one.
+
+    Both spend seconds on fresh pages of memory, whose cost on this virtual machine varies severalfold between starts.
     """
     names = ("systems/first-step.json", "systems/first-step-busy.json", "systems/first-step-135m.json")
     starts = {
