@@ -140,3 +140,4 @@ def main(weights: Path, out: Path, *, shares_bias: bool) -> None:
 
 if __name__ == "__main__":
     main(Path(sys.argv[1]), Path(sys.argv[2]), shares_bias=SHARES_BIAS in sys.argv[3:])
+    os._exit(0)  # The file is on the disk, and the peer would otherwise wait for torch's cleanup.
