@@ -66,6 +66,8 @@ def trainer_time() -> Rows:
       Tapestry itself adds.
     - That addition is mostly spot checks, scores of held-out text, and the handover in each round. The first two spot
       checks do not wait for their budget, which weighs on so short a run.
+    - The rows run one after the other, and the same bare loops' time has differed by a tenth between two runs of the
+      lab. The trainers of release 0.11 may also get very unequal shares of the cores, which the result file shows.
     """
     yield "who", "batch", "steps", "loss", "start-up", "training", "of it gradients", "of it the optimizer"
     rows = read(_TIME_NAME)["rows"]
