@@ -24,6 +24,7 @@ from peers.models.hub import has_weights
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor, withdrawals
 from peers.running.local_text import JobText, OwnText, read_local_text
+from peers.running.offline_rest import OfflineRest, ask_whether_rest_is_over
 from peers.running.options import PeerOptions, monthly_bytes
 from peers.running.pausing import parse_hours
 from peers.running.power.manager import PowerManager
@@ -93,6 +94,7 @@ class _Session:
         resume_command = pausing.format_command("resume", options.state)
         self._schedule = Schedule(self._state, hours, screen.show_idle, resume_command, self._cap)
         self._schedule.power = PowerManager(screen.warn, hours)
+        self._schedule.rest = OfflineRest(lambda: ask_whether_rest_is_over(self._node, self._training.hidden))
 
         # This comes before the lock, so that unusable text leaves no state folder behind.
         self._text = read_local_text(options)
@@ -270,6 +272,8 @@ class _Session:
 
         if isinstance(stamped.event, events.TrainingProgress):
             self._schedule.contention.has_stepped = True
+        if self._options.is_shared:
+            self._schedule.rest.see(stamped.event)
         for listener in self._listeners:
             listener(stamped)
         if is_outdated:

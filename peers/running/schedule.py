@@ -6,8 +6,10 @@ The machine *idles*, which means that it runs no peer, for any of these reasons:
 - The machine is about to suspend or shut down (`PowerManager`).
 - The traffic of `--monthly-gb` is used up, or the time is outside `--hours`.
 - Another program, such as a game, needs the machine (`Contention`).
+- The run has been resting for a while (`OfflineRest`).
 
 A peer that stops leaves the run. If it is a voter, its node first *hands over* its vote, which can take a round.
+A game makes a *short stop*, which writes no checkpoint: the schedule holds that in memory for the next peer.
 If data is withdrawn, the peer is killed instead, so that nothing more leaves, and starts again without that data.
 """
 
@@ -19,6 +21,7 @@ from pathlib import Path
 
 from peers.machine.contention import Contention
 from peers.running import pausing, status
+from peers.running.offline_rest import OfflineRest
 from peers.running.pausing import Hours, IdleCause
 from peers.running.power.manager import PowerManager
 from peers.running.supervisor import Peer
@@ -26,11 +29,15 @@ from peers.running.withdrawals import WithdrawalWatch
 from peers.terminal.figures import format_size
 from swarm.clock import pause_s, unix_s
 from swarm.errors import StateError
+from swarm.node.lifecycle import cgroup
 from swarm.node.lifecycle.data_cap import DataCap
+from swarm.storage.memory_checkpoint import KeptCheckpoint, announce_short_stop
 
 FREE_WITHIN_S = 3.0
 """A paused trainer has this long to end its step. Then it is killed, which frees the accelerator's memory."""
 _POLL_INTERVAL_S = 0.25
+_CHECKPOINT_MEMORY_SHARE = 0.8
+"""The share of the free memory that a checkpoint may take. Its node frees more than that a moment later."""
 _HARD_STOP_SHARE = 0.99
 """The fraction of the data cap at which the peer stops even in the middle of handing its vote over to other peers."""
 
@@ -62,11 +69,14 @@ class Schedule:
         self._resume_command = resume_command
         self._cap = cap
         self.contention = Contention()
-        """Reports when another program, such as a game, needs the machine. The caller may replace it and `power`."""
+        """Reports when another program, such as a game, needs the machine. The caller may replace these three."""
+        self.rest = OfflineRest()
         self.power = PowerManager()
         self.withdrawals: WithdrawalWatch | None = None
         """The caller sets this if the peer trains on a data folder."""
         self._peer: Peer | None = None
+        self._kept_checkpoint: KeptCheckpoint | None = None
+        """The checkpoint of a short stop, while no peer runs."""
         self._is_stopped = False
         """Whether the user has stopped the peer for good."""
         self._is_leaving_to_idle = False
@@ -96,13 +106,15 @@ class Schedule:
         return self.power.reason or cause.reason
 
     def idle_cause(self) -> IdleCause:
-        """Return the reason to idle that the data cap, the hours or a game gives, which may be none."""
+        """Return the reason to idle that the data cap, the hours, a resting run or a game gives, which may be none."""
         cause = self._cause_from_options()
-        return IdleCause(self.contention.reason) if cause is None else cause
+        return IdleCause(self.rest.reason or self.contention.reason) if cause is None else cause
 
     def is_off_duty(self) -> bool:
-        """Return whether the peer idles whatever its GPU does: for a pause, a suspend, a shutdown, its hours or cap."""
-        return pausing.is_paused(self._state) or bool(self.power.reason) or self._cause_from_options() is not None
+        """Return whether the peer idles for any other reason than `contention`, and so whatever its GPU does."""
+        if pausing.is_paused(self._state) or self.power.reason or self.rest.reason:
+            return True
+        return self._cause_from_options() is not None
 
     def _cause_from_options(self) -> IdleCause | None:
         """Return the reason to idle that `--monthly-gb` or `--hours` gives now, if any."""
@@ -138,8 +150,12 @@ class Schedule:
                 self._peer = None
                 continue
 
+            if self._kept_checkpoint is not None and self.is_off_duty():
+                self._save_kept_checkpoint()  # The PC may be switched off before it works again.
             if self.withdrawals is not None:
                 self.withdrawals.follow()
+            if not pausing.is_paused(self._state) and self._cause_from_options() is None:
+                self.rest.ask_if_due()
             reason = self.reason_to_idle()
             if reason:
                 self._show_idle(reason)
@@ -152,10 +168,21 @@ class Schedule:
 
         # Whoever stops a peer and types its command again wants the machine to work.
         pausing.resume(self._state)
+        self._save_kept_checkpoint()
         return exported
+
+    def _save_kept_checkpoint(self) -> None:
+        kept = self._kept_checkpoint
+        self._kept_checkpoint = None
+        if kept is not None:
+            self._show_idle("saving the model")
+            with suppress(StateError):  # As after a crash, the next peer then gets the state from the others.
+                kept.save(self._state)
 
     def _run_peer(self, peer: Peer) -> bool:
         """Run one peer to its end, and return whether it ended only because the machine has to idle."""
+        peer.kept_checkpoint = self._kept_checkpoint
+        self._kept_checkpoint = None
         has_ended = threading.Event()
         threading.Thread(target=self._stop_when_idle_is_due, args=(peer, has_ended), daemon=True).start()
         if self.withdrawals is not None:
@@ -165,6 +192,7 @@ class Schedule:
                 peer.run()
         finally:
             has_ended.set()
+        self._kept_checkpoint = peer.kept_checkpoint
 
         has_left_to_idle = self._is_leaving_to_idle
         self._is_leaving_to_idle = False
@@ -188,7 +216,11 @@ class Schedule:
         # A person or a game is waiting for the machine, so the trainer gets little time. Otherwise it ends its step.
         is_machine_wanted = pausing.is_paused(self._state) or self.contention.reason
         self._is_leaving_to_idle = True
-        peer.stop(FREE_WITHIN_S if is_machine_wanted else None)
+        if self.contention.reason and not self.is_off_duty():
+            announce_short_stop(self._state, _memory_for_checkpoint_bytes())
+            peer.stop(0.0)  # With any time, the trainer would begin to write its optimizer's state and the model.
+        else:
+            peer.stop(FREE_WITHIN_S if is_machine_wanted else None)
 
         # Report the machine as free as soon as the trainer is gone, because a voter's node may hand over for longer.
         # On a busy machine, even a killed trainer takes seconds to end.
@@ -202,3 +234,9 @@ class Schedule:
             while self._cap is not None and not has_ended.wait(_POLL_INTERVAL_S):
                 if self._cap.used_bytes() >= _HARD_STOP_SHARE * self._cap.monthly_bytes:
                     peer.stop()  # This second call ends it at once.
+
+
+def _memory_for_checkpoint_bytes() -> int:
+    with suppress(OSError):
+        return round(_CHECKPOINT_MEMORY_SHARE * cgroup.memory().free_bytes())
+    return 0

@@ -14,6 +14,8 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from peers.data.handover import ReadProgress, clear, take_remarks
 from peers.data.tokenizer import keep_tokenizer
 from peers.models.lora.frozen_search import FrozenSearch
@@ -31,7 +33,7 @@ from swarm.clock import process_s, unix_s
 from swarm.errors import TapestryError, UsageError
 from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S, NodeConfig
 from swarm.node.lifecycle.preflight_process import PreflightProcess
-from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S, NodeProcess, describe_exit, read_cause
+from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S, Child, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import KEY_VARIABLES
 from swarm.platform.files import remove_tree, rename_path
 from swarm.platform.processes import TERMINATED_CODE
@@ -41,6 +43,7 @@ from swarm.sandbox.places import program_paths
 from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.storage.disk import disk_errors
 from swarm.storage.local_folder import LOCAL_MODEL, local_folder
+from swarm.storage.memory_checkpoint import KeptCheckpoint
 from swarm.storage.shared_base import EXPORT, set_aside
 
 NODE_STOP_LIMIT_S = 4.0
@@ -128,6 +131,8 @@ class Peer:
         """Whether the node is running without a trainer."""
         self.exported: Path | None = None
         """The folder with the exported Shared Base, once the trainer has written it."""
+        self.kept_checkpoint: KeptCheckpoint | None = None
+        """A checkpoint in memory: before `run` the one to resume from, and after it the one of a short stop."""
 
     def stop(self, trainer_limit_s: float | None = None) -> None:
         """Ask for a clean end after the step in progress. A second call asks for an end at once.
@@ -191,7 +196,7 @@ class Peer:
             PeerError: The node or the trainer failed. The message is its cause.
         """
         trainer_failure = ""
-        with NodeProcess(self.settings, self._training.hidden, self._training.required, self._preflight) as node:
+        with self._start_node() as node:
             trainer = self._early_trainer
             self._early_trainer = None
             if trainer is None and self.settings.has_trainer:
@@ -213,6 +218,8 @@ class Peer:
                     clear(self._scratch.path)
                 self._close_output()
 
+        if self.kept_checkpoint is not None:
+            self.kept_checkpoint.free_the_rest()
         if trainer_failure:
             raise PeerError(trainer_failure)
         was_killed_while_stopping = self._is_stopping and exit_code < 0
@@ -222,6 +229,15 @@ class Peer:
             raise UsageError(cause)
         raise PeerError(cause)
 
+    def _start_node(self) -> NodeProcess:
+        settings = self.settings
+        child: Child | None = self._preflight
+        if self.kept_checkpoint is not None:
+            settings = replace(settings, kept_checkpoint=self.kept_checkpoint.event)
+            child = Child(settings, self._training.hidden, self.kept_checkpoint.fd)
+            self.kept_checkpoint = None
+        return NodeProcess(settings, self._training.hidden, self._training.required, child)
+
     def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes] | None) -> None:
         """Pass the node's events on, watch the trainer and carry out a stop, until the node has ended."""
         packing_progress = None if self._scratch is None else ReadProgress(self._scratch.path)
@@ -229,6 +245,8 @@ class Peer:
         while not node.ended:
             stamped = node.next_event(_TICK_S)
             if stamped is not None:
+                if isinstance(stamped.event, events.CheckpointKept):
+                    self.kept_checkpoint = KeptCheckpoint(stamped.event, node.shared_fd)
                 self._react_to(stamped.event)
                 stalls.see(stamped.event)
                 self._on_event(stamped)

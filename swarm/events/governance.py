@@ -48,6 +48,8 @@ class RestBegan(Event, frozen=True, kw_only=True):
     round: int
     tokens: int
     """The tokens on record."""
+    has_server: bool = False
+    """Whether a server keeps the model and tells when the rest is over, so that this peer may wait offline."""
 
 
 class RestEnded(Event, frozen=True, kw_only=True):

@@ -134,6 +134,16 @@ class CheckpointSaved(Event, frozen=True, kw_only=True):
     seconds: float
 
 
+class CheckpointKept(Event, frozen=True, kw_only=True):
+    """A peer that makes way for a game has kept its last checkpoint in memory, instead of writing it to the disk."""
+
+    round: int
+    offset_bytes: int
+    """Where it begins in the memory that the node shares with its parent."""
+    replaces: tuple[int, ...] = ()
+    """The rounds whose checkpoints are deleted if this one is written after all."""
+
+
 class CheckpointFailed(Event, frozen=True, kw_only=True):
     """A checkpoint could not be written. Rounds continue as long as votes and results can still be saved."""
 

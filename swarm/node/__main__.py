@@ -1,7 +1,7 @@
 """The entry point of a node process: `python -m swarm.node CONFIG_JSON`.
 
 `tapestry join` and `swarm.join` start this process, and then send it orders as JSON lines on stdin. It prints its
-findings after `Inspect` and `WaitForPassport`. `Become` turns it into the peer's node for the rest of its life.
+findings after each of them, until `Become` turns it into the peer's node for the rest of its life.
 """
 
 import sys
@@ -11,6 +11,7 @@ import msgspec
 from swarm.errors import TapestryError, UsageError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.heap import importing, keep_freed_chunks
+from swarm.node.lifecycle.preflight_process import AskAboutRest
 from swarm.node.lifecycle.spawn import Become, Inspect, Order, write_cause
 from swarm.platform.loop import run_loop
 from swarm.platform.machine import schedule_as_batch
@@ -31,12 +32,17 @@ def main() -> None:
     schedule_as_batch()
     try:
         for line in sys.stdin.buffer:
-            order: Order = msgspec.json.decode(line, type=Order)
+            order: Order = msgspec.json.decode(line, type=Order | AskAboutRest)
             if isinstance(order, Become):
                 run_node(_with_own_descriptors(order.node))
                 return
             preflight = Preflight(config)
-            work = preflight.inspect() if isinstance(order, Inspect) else preflight.wait_for_passport(order.proof)
+            if isinstance(order, AskAboutRest):
+                work = preflight.ask_about_rest()
+            elif isinstance(order, Inspect):
+                work = preflight.inspect()
+            else:
+                work = preflight.wait_for_passport(order.proof)
             findings = run_loop(work)
             print(msgspec.json.encode(findings).decode(), flush=True)
     except TapestryError as error:

@@ -27,7 +27,8 @@ from swarm.node.discovery.presence import Presence
 from swarm.round.context import Context
 from swarm.round.monitoring.halting import find_halt
 from swarm.storage.head import Head
-from swarm.storage.resume import resume
+from swarm.storage.memory_checkpoint import CheckpointMemory
+from swarm.storage.resume import resume, resume_from_memory
 from swarm.storage.store import Store
 from swarm.sync.catchup import CatchUp, CaughtUp
 from swarm.sync.partial import DownloadStore
@@ -95,6 +96,8 @@ class ChainSync:
     presence: Presence
     partials: DownloadStore
     sink: events.Sink
+    memory: CheckpointMemory | None = None
+    """May hold the checkpoint of a short stop, which is newer than any on the disk."""
     seeds: Sequence[PeerId] = ()
     """A few of the peers that this one was given at its start."""
     is_stale: bool = field(default=False, init=False)
@@ -114,7 +117,9 @@ class ChainSync:
         """
         self.seeds = sample_peers(seeds, MAX_SOURCES, self.me)
         began_s = monotonic_s()
-        on_disk = await resume(self.run, self.store, lambda text: self.sink(events.Note(text=text)))
+        on_disk = await self._resume_from_memory()
+        if on_disk is None:
+            on_disk = await resume(self.run, self.store, lambda text: self.sink(events.Note(text=text)))
 
         contacts = list(seeds)
         catch_up = self._make_catch_up(contacts)
@@ -141,6 +146,13 @@ class ChainSync:
             )
         )
         return head
+
+    async def _resume_from_memory(self) -> Head | None:
+        inherited = None if self.memory is None else self.memory.take()
+        if inherited is None:
+            return None
+        round_number, vectors = inherited
+        return await resume_from_memory(self.run, self.store, round_number, vectors)
 
     async def _retry_until_state(
         self, catch_up: CatchUp, on_disk: Head | None, contacts: list[PeerId], reconnect: Reconnect

@@ -42,6 +42,7 @@ from swarm.node.reporting.ledger_exchange import EvidenceExchange
 from swarm.node.reporting.observer_service import ObserverService
 from swarm.node.reporting.score_sharing import ScoreSharing
 from swarm.node.reporting.traffic import TrafficReporter
+from swarm.node.resting import RestWatch
 from swarm.node.restore_recovery import RestoreRecovery
 from swarm.node.rollbacks import report_rollback, serve_rollback
 from swarm.node.round_loop import RoundLoop
@@ -65,6 +66,7 @@ from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.kept_bases import KeptBases
+from swarm.storage.memory_checkpoint import CheckpointMemory
 from swarm.storage.restorer import Restorer
 from swarm.storage.rulebook import Rulebook
 from swarm.storage.store import Store
@@ -107,6 +109,7 @@ class Engine:
         kept_bases: KeptBases | None = None,
         best_base: BestBase | None = None,
         may_defer_writes: bool = False,
+        memory: CheckpointMemory | None = None,
     ) -> None:
         """Assemble the peer's components. Nothing is sent before `start`.
 
@@ -123,6 +126,7 @@ class Engine:
             kept_bases: Keeps the bases from before this peer's data counted, for a withdrawal of that data.
             best_base: Keeps the base with the best scores.
             may_defer_writes: Whether this peer may keep rounds off its disk while it does not vote.
+            memory: Holds the last checkpoint during a short stop.
         """
         self.run_info = run
         """The run as it was when this engine was created. `run_now` also reflects later amendments."""
@@ -191,7 +195,7 @@ class Engine:
         self._evidence = evidence
 
         # The state on disk, and catching up.
-        self.checkpoints = Checkpoints(run, identity.peer_id, store, sink, may_defer=may_defer_writes)
+        self.checkpoints = Checkpoints(run, identity.peer_id, store, sink, may_defer=may_defer_writes, memory=memory)
         downloads = None if state is None else state / "download"
         self._cleanup = Cleanup(run, store, self._sink, state)
         self._partials = DownloadStore(run, downloads, self._note, store.chunks, store.deferred)
@@ -200,7 +204,7 @@ class Engine:
         self._best_base = best_base
         self.restorer = Restorer(run, store, wall_clock, self._note)
         self._chain_sync = ChainSync(
-            run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
+            run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink, memory
         )
 
         self._traffic_reporter = TrafficReporter(ledger, self._presence.region, self._sink)
@@ -446,6 +450,11 @@ class Engine:
     def training(self) -> TrainerRounds | None:
         """The trainer's side of the rounds. It is None before they begin, and in an auxiliary peer."""
         return None if self.ctx is None else self._loop.training
+
+    @property
+    def rest(self) -> RestWatch:
+        """Knows whether the run rests. `start` comes first."""
+        return self._loop.rest
 
     @property
     def head(self) -> Head:

@@ -2,15 +2,20 @@
 
 Every peer counts the same records, so all of them begin to rest after the same round, without any message. They stay
 online and still vote, as in a run without trainers. An amendment or a rollback can therefore wake the run.
+If a server keeps the model, shared PCs go offline after a while, and only ask it (`peers.running.offline_rest`).
 
 A user's own loop, a cluster's job and a trainer with `--max-rounds` continue, because a program waits for their end.
 Resting peers take part in those rounds like auxiliary ones. If no rounds can come, a peer with `--max-rounds` stops.
 """
 
 import asyncio
+import math
+from collections.abc import Sequence
 
 from swarm import events
 from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
+from swarm.node.lifecycle.config import ASK_ABOUT_REST_EVERY_S, ONLINE_REST_S
 from swarm.round.context import Context
 from swarm.round.timing import handover
 from swarm.round.timing.shortages import lacks_trainers
@@ -18,13 +23,18 @@ from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
 from swarm.telemetry.warnings import HOW_TO_END_REST, RUN_RESTS, TRAINS_PAST_PLAN
 
+FIRST_RELEASE_TO_TELL = "0.12"
+"""Earlier servers do not tell observers that the run rests."""
 TRAINER_WAIT_S = 60.0
 """How long a peer with `--max-rounds` waits in a resting run for trainers, which a script may have started with it."""
 COST_OF_WAITING = (
-    "waiting online takes about 10 GB a month beyond the quoted traffic. `tapestry pause` takes this peer offline"
+    f"waiting online takes about 10 GB a month. A shared PC goes offline after {ONLINE_REST_S / 60:.0f} minutes if the "
+    "run's server keeps the model, and `tapestry pause` takes any peer offline"
 )
 """`make lab NAME=quote` measures that rate."""
 _CHECK_EVERY_S = 5.0
+_RETURN_S = 120.0
+"""How long a PC may take from hearing that the rest is over until it announces itself."""
 
 
 class RestWatch:
@@ -35,7 +45,39 @@ class RestWatch:
         store = ctx.replica.store
         cache = store.folder / TOKENS_NAME if isinstance(store, DiskStore) else None
         self._tokens = TokensOnRecord(ctx.run.genesis.charter, store.load_record, cache)
+        self.servers: Sequence[PeerId] = ()
+        """The nodes of this peer's invite whose release tells observers that the run rests."""
         self._is_run_resting = False
+        self._began_s = math.inf
+        self._ended_s = math.inf
+        """When this peer's latest rest began and ended. Each is infinite until it happens."""
+
+    @property
+    def is_undisturbed(self) -> bool:
+        """Whether the run rests, and nothing is under way that could end the rest."""
+        ctx = self._ctx
+        if not self._is_run_resting or handover.is_over(ctx) or ctx.replica.is_restart_due:
+            return False
+        # The record that carries an amendment may need the votes of peers that are offline.
+        return ctx.replica.rulebook.upcoming.rules.epoch == ctx.head.rules.epoch
+
+    async def wait_for_offline_peers(self) -> None:
+        """On a server, wait until the PCs that have rested offline can be back, as they need the final model."""
+        ended_s = min(self._ended_s, monotonic_s())
+        was_long = ended_s - self._began_s >= ONLINE_REST_S
+        if was_long and self._ctx.peer.is_auxiliary and self._ctx.run.charter.admits_volunteers:
+            wait_s = ended_s + ASK_ABOUT_REST_EVERY_S + _RETURN_S - monotonic_s()
+            if wait_s > 0:
+                self._ctx.peer.note(f"waiting {math.ceil(wait_s / 60)} min for PCs that have rested offline")
+                await asyncio.sleep(wait_s)
+
+    def _has_server(self) -> bool:
+        """Return whether a server of this peer's invite has the model, and would tell a stranger about the rest."""
+        ctx = self._ctx
+        if not ctx.run.charter.admits_volunteers or handover.keeps_vote(ctx):
+            return False
+        announced = ctx.peer.announced()
+        return any(server in announced and announced[server].phase == "auxiliary" for server in self.servers)
 
     async def update(self, *, may_rest: bool) -> None:
         """Decide for the open round. Call this whenever the head has moved. Without `may_rest`, it only warns."""
@@ -60,11 +102,14 @@ class RestWatch:
 
         ctx.peer.set_resting(is_resting=is_resting)
         if is_resting:
-            ctx.sink(events.RestBegan(round=head.round, tokens=tokens))
+            self._began_s = monotonic_s()
+            self._ended_s = math.inf
+            ctx.sink(events.RestBegan(round=head.round, tokens=tokens, has_server=self._has_server()))
             ctx.peer.warn(f"{RUN_RESTS}. {HOW_TO_END_REST}")
             if not ctx.peer.is_auxiliary:
                 ctx.peer.warn(COST_OF_WAITING)
         else:
+            self._ended_s = monotonic_s()
             ctx.sink(events.RestEnded(round=head.round))
 
     async def until_last_round_is_unreachable(self) -> None:

@@ -12,6 +12,8 @@ checkpoints only rarely, so it has to write one before its first vote.
 The residual, which is what rounds have not yet taken of this peer's updates, is in no record. It is saved after each
 round if the budget allows that, and otherwise only when the peer leaves. A crash before that write loses the residual,
 just as it loses the current inner steps.
+
+A short stop, such as one for a game, writes neither of them (`memory_checkpoint.py`).
 """
 
 import asyncio
@@ -27,6 +29,7 @@ from swarm.net.tasks import all_of
 from swarm.storage import write_budget
 from swarm.storage.deferred_writes import DeferredWrites
 from swarm.storage.head import Head
+from swarm.storage.memory_checkpoint import CheckpointMemory
 from swarm.storage.residual import Residual, SavedResidual, read_saved_residual
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
@@ -93,8 +96,23 @@ class _LatestOnlyQueue(Generic[T]):
 class Checkpoints:
     """Decides when one peer saves its state and residual. Writes are queued, and `run` performs them."""
 
-    def __init__(self, run: Run, me: PeerId, store: Store, sink: events.Sink, *, may_defer: bool = False) -> None:
-        """Take charge of a store. With `may_defer`, writes are deferred until the peer turns out to be a voter."""
+    def __init__(
+        self,
+        run: Run,
+        me: PeerId,
+        store: Store,
+        sink: events.Sink,
+        *,
+        may_defer: bool = False,
+        memory: CheckpointMemory | None = None,
+    ) -> None:
+        """Take charge of a store.
+
+        Args:
+            may_defer: Whether writes are deferred until the peer turns out to be a voter.
+            memory: Holds the checkpoint of a short stop. Without it, every stop is an ordinary one.
+        """
+        self._memory = memory
         self._run = run
         self._own_peer = me
         self._store = store
@@ -107,6 +125,7 @@ class Checkpoints:
         self._last_failure = ""
         """Why the disk last refused a checkpoint."""
         self._head_queue = _LatestOnlyQueue[Head](Head.release)
+        self._memory_queue = _LatestOnlyQueue[Head](Head.release)
         self._residual_queue = _LatestOnlyQueue[Iterator[Buffer]]()
         self._last_residual_failed = False
         """Whether the disk refused the last residual. Only the first failure in a row is reported."""
@@ -115,7 +134,11 @@ class Checkpoints:
 
     async def run(self) -> None:
         """Perform the queued writes until cancelled. Residuals have their own queue, so they never wait for a state."""
-        await all_of(self._residual_queue.run(self._write_residual), self._head_queue.run(self._write_snapshot))
+        await all_of(
+            self._residual_queue.run(self._write_residual),
+            self._head_queue.run(self._write_snapshot),
+            self._memory_queue.run(self._keep_in_memory),
+        )
 
     async def keep(self, head: Head, residual: Residual, carried_tokens: int) -> None:
         """Queue what a training peer should save after a round: its residual, and the head if a checkpoint is due.
@@ -206,6 +229,13 @@ class Checkpoints:
 
     def queue_unsaved(self, head: Head | None, carried_tokens: int) -> None:
         """Queue everything that is not saved yet, because the peer is leaving, perhaps in the middle of a round."""
+        room_bytes = None if self._memory is None else self._memory.room_bytes()
+        if room_bytes is not None:
+            if head is not None and not self.is_saved(head):
+                queue = self._memory_queue if self._run.state_bytes <= room_bytes else self._head_queue
+                queue.put(head.pin())
+            return
+
         if self._deferred_residual is not None and self._store.keeps_residual:
             # The residual is labelled with its own round, because it may not reflect the head's round yet. If it does
             # not, `restore_residual` finds this peer in that round's roster, and drops it.
@@ -213,6 +243,11 @@ class Checkpoints:
             self._residual_queue.put(residual.parts(round_number, carried_tokens))
         if head is not None:
             self.queue_head(head)
+
+    @property
+    def is_stop_short(self) -> bool:
+        """Whether this peer's parent has announced a short stop."""
+        return self._memory is not None and self._memory.room_bytes() is not None
 
     @property
     def exit_timeout_s(self) -> float:
@@ -225,6 +260,7 @@ class Checkpoints:
     async def finish(self) -> None:
         """Wait until everything that was queued is on disk, or has been refused by the disk."""
         await self._residual_queue.idle.wait()
+        await self._memory_queue.idle.wait()
         await self._head_queue.idle.wait()
 
     async def restore_residual(self, head: Head) -> SavedResidual:
@@ -285,6 +321,16 @@ class Checkpoints:
             self._sink(events.CheckpointFailed(round=state.round, reason=str(error), newest=self._newest_snapshot))
             return
         self._sink(events.CheckpointSaved(round=state.round, seconds=monotonic_s() - began_s))
+
+    async def _keep_in_memory(self, state: Head) -> None:
+        assert self._memory is not None, "it has announced the short stop"
+        try:
+            await self._check_intact(state)
+            kept = await asyncio.to_thread(self._memory.keep, state.round, state.vectors, self._store)
+        except StateError:
+            self.queue_head(state)
+        else:
+            self._sink(kept)
 
     async def _check_intact(self, state: Head) -> None:
         """Raise StateError if a bit has flipped, since a damaged checkpoint must not replace those needed to repair."""

@@ -45,12 +45,22 @@ async def resume(run: Run, store: Store, report: Callable[[str], None], *, until
                 _set_aside_record(store, damaged_round, report)
                 continue
 
-        head = await _load_snapshot(run, store, round_number)
+        head = await _verified_head(run, store, round_number, await store.fetch_snapshot(round_number))
         if head is not None:
             return await _replay(run, store, head, report, until)
         report(f"the snapshot of round {round_number} is damaged: it is kept aside, and an older one is used")
         store.set_aside_snapshot(round_number)
     return None
+
+
+async def resume_from_memory(run: Run, store: Store, round_number: int, vectors: Sequence[Readable]) -> Head | None:
+    """Return the head of a checkpoint that is not on the disk, or None if it does not match the stored records."""
+    if _find_damaged_ranges(run, store, round_number) is not None:
+        return None
+    head = await _verified_head(run, store, round_number, vectors)
+    if head is not None:
+        store.deferred.unsaved_round = round_number
+    return head
 
 
 def read_initial_weights(path: Path) -> FileVector | None:
@@ -109,7 +119,7 @@ def _find_damaged_ranges(run: Run, store: Store, snapshot_round: int) -> int | N
 
     # Each fragment's next secure sum takes the ranges to which it clips updates from that fragment's last record.
     first_needed = max(1, snapshot_round - run.fragments.count + 1)
-    with suppress(ProtocolError):  # if the snapshot's own record is damaged, `_load_snapshot` refuses it
+    with suppress(ProtocolError):  # if the snapshot's own record is damaged, `_verified_head` refuses it
         for number in reversed(range(first_needed, snapshot_round)):
             digest = stored_digest(store.load_record, number)
             next_value = value_in(store.load_record(number + 1) or b"")
@@ -123,9 +133,10 @@ def _set_aside_record(store: Store, round_number: int, report: Callable[[str], N
     store.set_aside_record(round_number)
 
 
-async def _load_snapshot(run: Run, store: Store, round_number: int) -> Head | None:
+async def _verified_head(
+    run: Run, store: Store, round_number: int, file_vectors: Sequence[Readable] | None
+) -> Head | None:
     """Copy a snapshot into the chunk stores, and return it as a head, or None if it does not match its record."""
-    file_vectors = await store.fetch_snapshot(round_number)
     grid = run.fragments.whole
     if file_vectors is None or not _has_state_shape(run, file_vectors):
         return None

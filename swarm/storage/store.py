@@ -29,7 +29,7 @@ data. `memory_store.py` is the `Store` of simulations.
 import asyncio
 import re
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -430,10 +430,9 @@ class DiskStore:
             return None
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
-        tensors = {_vector_name(number): vector for number, vector in enumerate(vectors)}
         path = self._snapshot_path(round_number)
         require_free_space(path, bytes_of(vectors))
-        await write_file(path, safetensors_parts(tensors))
+        await write_file(path, snapshot_parts(vectors))
         await asyncio.to_thread(self._remove_old_snapshots, round_number)
 
     async def move_in_snapshot(self, round_number: int, path: Path) -> None:
@@ -570,7 +569,7 @@ class DiskStore:
         return self.folder / "results" / f"{_round_name(round_number)}-{digest.hex()[:32]}"
 
     def _snapshot_path(self, round_number: int) -> Path:
-        return self.folder / "snapshots" / _round_name(round_number)
+        return snapshot_path(self.folder, round_number)
 
 
 def pinned_ranges(store: Store) -> list[range]:
@@ -591,6 +590,16 @@ def open_snapshot(path: Path) -> tuple[Readable, ...] | None:
         return tuple(tensors[_vector_name(number)] for number in range(len(tensors)))
     except (OSError, ValueError, KeyError):
         return None
+
+
+def snapshot_path(folder: Path, round_number: int) -> Path:
+    """Return the file of a round's snapshot in a state folder."""
+    return folder / "snapshots" / _round_name(round_number)
+
+
+def snapshot_parts(vectors: Sequence[Readable]) -> Iterator[Buffer]:
+    """Yield the bytes of a snapshot file. The vectors must not change until the last part has been consumed."""
+    return safetensors_parts({_vector_name(number): vector for number, vector in enumerate(vectors)})
 
 
 def snapshot_header(elements: int, dtypes: Sequence[DType]) -> bytes:

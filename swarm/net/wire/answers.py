@@ -281,6 +281,8 @@ class Observed(Frame, frozen=True, forbid_unknown_fields=False):
     head: int
     release: str = ""
     """The release of the author's node; empty for the first release, which does not name itself."""
+    is_resting: bool = False
+    """Whether the run rests after its planned tokens, with no decision waiting for a record. Before 0.12, never."""
 
 
 class ObservedRecord(Frame, frozen=True):

@@ -6,6 +6,7 @@ import msgspec
 
 from swarm.charter.manifest import Charter
 from swarm.errors import UnlabelledDataError
+from swarm.events import CheckpointKept
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
@@ -19,6 +20,11 @@ ANY_PORT = ("/ip4/0.0.0.0/tcp/0",)
 
 TRAINER_STOP_LIMIT_S = 600.0
 """How long a node that is asked to stop waits for its trainer to finish the current step."""
+
+ONLINE_REST_S = 600.0
+"""How long a shared PC stays online in a resting run, whose founder often decides at once."""
+ASK_ABOUT_REST_EVERY_S = 300.0
+"""How often it then asks the servers whether the run still rests."""
 
 NOTHING_ALLOWED = Restrictions(label=Label.PRIVATE, residency=frozenset(), uses=frozenset(), votes=False)
 """The restrictions on data that no policy describes. They are the default, so that a node fails closed."""
@@ -114,6 +120,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The monthly cap against which the node counts its traffic (`data_cap.py`), or 0 for none."""
     upload_bps: int = 0
     """The bits per second that this peer may send in rounds and to newcomers, or 0 for no limit."""
+    kept_checkpoint: CheckpointKept | None = None
+    """The checkpoint that an earlier node has left in `shared_fd` (`swarm.storage.memory_checkpoint`)."""
     began_s: float = 0.0
     """When the user's command was started (`swarm.clock.process_s`), or 0 to use the node's own start."""
 

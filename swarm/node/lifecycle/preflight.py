@@ -1,9 +1,10 @@
 """Inspects a run before a newcomer takes part in it, so that `tapestry join` can tell the user what to expect.
 
-This runs in the process that later becomes the node (see `preflight_process.py`), and does one of two things:
+This runs in the process that later becomes the node (see `preflight_process.py`), and does one of three things:
 
     inspect  fetch, verify and store the charter, then check the clock, the DHT, the port and the speed of the link
     wait     ask for a passport until a member has signed one, and store it
+    ask      ask the servers whether the run still rests, for a PC that rests offline
 
 Everything that is sent is recorded in the peer's ledger. The process has no data, and fetches nothing of the model.
 """
@@ -99,6 +100,22 @@ class Preflight:
         poll = partial(self._poll_for_passport, proof)
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
             return await run_as_client(self._key_path, partial(self._enter_then, poll, ledger))
+
+    async def ask_about_rest(self) -> Findings:
+        """Ask the servers whether the run still rests. Errors are as in `inspect`."""
+        with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
+            return await run_as_client(self._key_path, partial(self._ask_about_rest, ledger))
+
+    async def _ask_about_rest(self, ledger: Ledger, network: Network) -> Findings:
+        reached = await dial_all(network.transport, group_by_peer(self._join_addresses))
+        caller = Caller(request_only_transport(network.transport, ledger))
+        for address in reached:
+            request = wire.Observe(0)
+            answer = await caller.try_ask(peer_of(address), request, wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
+            # A bootstrap node has no summary, and does not follow the rounds.
+            if answer is not None and answer.summary is not None:
+                return Findings(peer_id=self._identity.peer_id, is_rest_over=not answer.is_resting)
+        return Findings(peer_id=self._identity.peer_id)
 
     async def _enter_then(self, work: _Work, ledger: Ledger, network: Network) -> Findings:
         """Dial the run's peers, and do `work` with those that answer."""

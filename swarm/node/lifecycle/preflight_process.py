@@ -20,6 +20,10 @@ PASSPORT_NAME = "passport"
 """The file in the state folder that holds a passport which a member has signed for this peer."""
 
 
+class AskAboutRest(Inspect, frozen=True, tag=True):
+    """The order to ask the run's servers only whether the run still rests."""
+
+
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
     """The findings of a preflight. By then, the state folder holds the charter, or after a wait the passport."""
 
@@ -42,15 +46,17 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     """The measured rates of this machine's link, or 0 if no peer could take part in a trial."""
     clock: events.ClockWrong | None = None
     """The warning about this machine's clock, or None if it agrees with the others."""
+    is_rest_over: bool = False
+    """The answer to `AskAboutRest`."""
 
 
 class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
     """A child process that is inspecting a run. Leaving the `with` block kills it, unless it has become a node."""
 
-    def __init__(self, settings: NodeConfig, data: Sequence[Path]) -> None:
-        """Start the process and its inspection. The caller must hold the state folder's lock."""
+    def __init__(self, settings: NodeConfig, data: Sequence[Path], order: Inspect | None = None) -> None:
+        """Start the process and its inspection, or else `order`. The caller must hold the state folder's lock."""
         super().__init__(settings, data, make_shared_fd())
-        self._send_order(Inspect())
+        self._send_order(order or Inspect())
 
     def found(self) -> Findings:
         """Wait for the result of the last order.

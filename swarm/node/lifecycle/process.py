@@ -84,6 +84,7 @@ from swarm.node.reporting.observer_service import ObserverService, PeerStatus
 from swarm.node.reporting.progress import ProgressReporter
 from swarm.node.reporting.score_release import ScoreRelease
 from swarm.node.reporting.score_sharing import ScoreSharing
+from swarm.node.resting import FIRST_RELEASE_TO_TELL
 from swarm.node.retraining import wait_for_retraining
 from swarm.node.sinks.services import Services
 from swarm.node.spot_checks.coordinator import SpotCheckCoordinator
@@ -98,10 +99,12 @@ from swarm.round.timing import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.withdrawn import count_withdrawals
+from swarm.storage.memory_checkpoint import CheckpointMemory
 from swarm.storage.passport_log import PassportLog
 from swarm.storage.save_requests import serve_save_requests
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
+from swarm.versioning.serialization import is_newer
 
 
 class Node:
@@ -126,6 +129,7 @@ class Node:
 
         # The lock comes first, so that nothing touches a folder which another peer is using.
         self._stack.enter_context(StateLock(self._state, config.lock_fd))
+        self._checkpoint_memory = CheckpointMemory(self._state, config.shared_fd) if config.has_trainer else None
         self._log = EventLog(self._state, on_event)
         self._startup = Startup(config.began_s or process_began_s(), process_s)
         self._ledger = self._stack.enter_context(Ledger(self._state / LEDGER_NAME, unix_s))
@@ -190,6 +194,9 @@ class Node:
                 self._spawn(self._hosting.opened(engine, addresses, network.outside))
             assert engine.ctx is not None, "the engine has started"
             servers = list(group_by_peer(self._join_addresses))
+            engine.rest.servers = [
+                peer for peer in servers if not is_newer(FIRST_RELEASE_TO_TELL, engine.release_of(peer))
+            ]
             finish_watch = FinishWatch(engine.ctx, servers, FinishNotices(self._state))
             self._spawn(finish_watch.keep_telling())
             taking_part = self._take_part(engine, link, finish_watch)
@@ -268,6 +275,8 @@ class Node:
 
     async def _open_trainer_link(self, run: Run, charter_bytes: bytes) -> NodeEnd:
         config = self._config
+        if self._checkpoint_memory is not None and config.kept_checkpoint is not None:
+            await asyncio.to_thread(self._checkpoint_memory.read, run, config.kept_checkpoint)
         shared = SharedVectors.lay_out(config.shared_fd, run.fragments, config.placement, config.file_fd, self._state)
         private = None if self._private is None else self._private.link_settings(run.charter)
         return await NodeEnd.open(
@@ -464,6 +473,7 @@ class Node:
             load_record=store.load_record,
             status=self._status,
             wall_clock=unix_s,
+            is_resting=lambda: engine.ctx is not None and engine.rest.is_undisturbed,
         )
 
         def remember_addresses(announcements: Sequence[bytes]) -> None:
@@ -500,6 +510,7 @@ class Node:
             history=session.make_history(self._config, self._current_run(), store, self._sink),
             best_base=session.make_best_base(self._config, run, store, self._sink),
             may_defer_writes=session.may_defer_writes(self._config),
+            memory=self._checkpoint_memory,
             kept_bases=session.make_kept_bases(self._config, run, self._identity.peer_id, store, self._sink),
         )
         engine.server.on_admitted = PassportLog(self._state).keep

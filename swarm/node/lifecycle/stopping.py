@@ -120,7 +120,9 @@ class Stopping:
         finally:
             await cancel_all(*own_tasks)
             last = engine.head.round
-            saved = f"the Shared Base of round {last}, {last} commit records, votes and ledger in {self._state}"
+            saved = f"{last} commit records, votes and ledger in {self._state}"
+            if not engine.checkpoints.is_stop_short:
+                saved = f"the Shared Base of round {last}, {saved}"
             self._sink(events.NodeStopped(round=last, saved=saved))
 
     async def _hand_over(self, engine: Engine, *needed: asyncio.Task[Any]) -> None:
@@ -181,6 +183,7 @@ async def _collect_last_scores(engine: Engine, limit_s: float) -> None:
 
 async def _stay_after_finish(engine: Engine) -> None:
     assert engine.ctx is not None, "the engine has started"
+    await engine.rest.wait_for_offline_peers()
     await all_of(handover.stay_for_stragglers(engine.ctx), _collect_last_scores(engine, _SCORES_AT_FINISH_S))
 
 

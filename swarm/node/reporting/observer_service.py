@@ -161,6 +161,8 @@ class ObserverService:
     status: PeerStatus | None
     """This node's own figures, if it has any."""
     wall_clock: WallClock
+    is_resting: Callable[[], bool] = lambda: False
+    """Returns whether peers that rest offline may stay there."""
 
     def __post_init__(self) -> None:
         self._rate_limit = RateLimit()
@@ -188,7 +190,7 @@ class ObserverService:
         summary = None
         if self.status is not None:
             summary = self.status.sealed(self.wall_clock(), gate=self.gate, with_links=is_admitted)
-        await stream.send(wire.Observed(summary, head, serialization.CURRENT_RELEASE), permit)
+        await stream.send(wire.Observed(summary, head, serialization.CURRENT_RELEASE, self.is_resting()), permit)
         if request.first:
             await self._send_records(stream, permit, request.first, head)
         await stream.send(wire.Missing())

@@ -24,6 +24,7 @@ class StandInPeer:
 
     exported: Path | None = None
     is_machine_free = False
+    kept_checkpoint: object = None
 
     def __init__(self, *, ends_when_stopped: bool) -> None:
         self._ends_when_stopped = ends_when_stopped

@@ -64,18 +64,45 @@ def test_a_pause_ends_the_trainer_soon_and_resuming_starts_another_peer(
     assert second.stop_limits_s == [None]
 
 
-def test_a_game_frees_the_machine_like_a_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_game_ends_the_trainer_at_once_and_the_next_peer_gets_the_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     schedule = RunningSchedule(tmp_path, monkeypatch)
     first, second, _ = schedule.peers
     assert first.has_begun.wait(WAIT_LIMIT_S)
+    checkpoint = Mock()
+    first.kept_checkpoint = checkpoint
 
     monkeypatch.setattr(Contention, "reason", "a game")
     assert first.may_end.wait(WAIT_LIMIT_S)
-    assert first.stop_limits_s == [FREE_WITHIN_S]
+    assert first.stop_limits_s == [0]
     assert not second.has_begun.wait(A_MOMENT_S)
 
     monkeypatch.setattr(Contention, "reason", "")
     assert second.has_begun.wait(WAIT_LIMIT_S)
+    assert second.kept_checkpoint is checkpoint
+    checkpoint.save.assert_not_called()
+    schedule.stop()
+
+
+@pytest.mark.parametrize("action", ["pause", "stop"])
+def test_a_pause_or_a_stop_during_a_game_saves_the_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    schedule = RunningSchedule(tmp_path, monkeypatch)
+    first, _, _ = schedule.peers
+    assert first.has_begun.wait(WAIT_LIMIT_S)
+    is_saved = threading.Event()
+    first.kept_checkpoint = Mock(save=lambda _state: is_saved.set())
+    monkeypatch.setattr(Contention, "reason", "a game")
+    assert first.may_end.wait(WAIT_LIMIT_S)
+
+    if action == "pause":
+        pausing.pause(tmp_path)
+    else:
+        schedule.stop()
+
+    assert is_saved.wait(WAIT_LIMIT_S)
     schedule.stop()
 
 
