@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from peers.machine import wear
 from peers.machine.accelerator import FrozenFormat, MemoryMode, MemoryModeChoice
 from peers.machine.comparison import LINK, Comparison, Fit, Tolerance, compare
 from peers.machine.memory_plan import available_memory_modes
@@ -39,7 +40,7 @@ class PlannedPeer:
     upload_bps: int = 0
     """The user's upload limit, or 0 for none."""
     anyway: bool = False
-    """Whether to start even if the run is too large."""
+    """Whether to start even if the run is too large, and to keep training even if that wears the disk."""
     is_returning: bool = False
     """Whether this machine has joined the run before. A bad measurement of its link then only causes a warning."""
     has_own_text: bool | None = None
@@ -63,6 +64,15 @@ class PlannedPeer:
         if Fit.TOO_SMALL in verdicts:
             return Fit.TOO_SMALL
         return Fit.TIGHT if Fit.TIGHT in verdicts else Fit.GOOD
+
+    def wears_disk(self, charter: Charter) -> bool:
+        """Return whether the peer would keep vectors in files, and write so much to them that an SSD wears."""
+        needs = self.needs(charter)
+        return wear.is_heavy(needs, wear.min_round_s(charter, needs, self.resources.link_bps))
+
+    def has_write_cap(self, charter: Charter) -> bool:
+        """Return whether the peer rests once those writes have reached `wear.MAX_MONTHLY_BYTES`."""
+        return self.setup.is_shared and not self.anyway and self.wears_disk(charter)
 
     def with_memory_mode(self, memory_mode: MemoryModeChoice) -> "PlannedPeer":
         """Return the same peer with another `--memory-mode`."""
@@ -205,10 +215,10 @@ def largest_by_memory_mode(runs: Sequence[Charter], planned: PlannedPeer) -> dic
 
 
 def largest_that_fits(runs: Sequence[Charter], planned: PlannedPeer) -> Charter | None:
-    """Return the largest of `runs`, which are sorted by size, whose needs are met in full."""
+    """Return the largest of `runs`, which are sorted by size, whose needs are met in full without wearing the disk."""
 
     def is_too_large(run: Charter) -> bool:
-        return any(
+        return planned.wears_disk(run) or any(
             comparison.needed > comparison.available for comparison in compare(planned.needs(run), planned.resources)
         )
 

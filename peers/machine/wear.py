@@ -7,13 +7,15 @@ import math
 
 from peers.machine.accelerator import MemoryMode
 from peers.machine.needs import Needs
-from peers.terminal.figures import format_size
+from peers.terminal.figures import format_duration, format_size
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.write_budget import DAY_S
 
 HEAVY_BYTES_PER_DAY = 100e9
 """Writing more than this wears a home PC's SSD noticeably, so its owner is asked first."""
+MAX_MONTHLY_BYTES = round(31 * HEAVY_BYTES_PER_DAY)
+"""A shared PC rests once it has written this much to the files of vectors in 31 days."""
 HOME_BPS = 20e6
 """The uplink speed that is assumed if none was measured."""
 MEMORY_MODE_DESCRIPTIONS: dict[MemoryMode, str] = {
@@ -65,6 +67,12 @@ def remedy(needs: Needs) -> str:
     """Return a sentence on how much memory would avoid the files."""
     memory_gb = math.ceil(needs.without_files_bytes / 1e8) / 10  # rounded up to one decimal
     return f"with {memory_gb:,.1f} GB of memory for the peer, none is kept in a file"
+
+
+def describe_write_cap(needs: Needs, round_s: float) -> str:
+    """Return a sentence on how `MAX_MONTHLY_BYTES` limits a shared PC."""
+    duration = format_duration(DAY_S * MAX_MONTHLY_BYTES / file_bytes_per_day(needs, round_s))
+    return f"to spare the disk, this PC trains for only about {duration} a month; --anyway lifts that limit"
 
 
 def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:

@@ -29,11 +29,14 @@ def report_disk_wear(charter: Charter, planned: PlannedPeer, screen: Screen) -> 
     """Show how much the run will write to this disk, and tell the screen how the trainer will hold the model."""
     needs = planned.needs(charter)
     screen.memory_mode = needs.memory_mode or ""
-    for text, style in wear.lines(needs, wear.min_round_s(charter, needs, planned.resources.link_bps)):
+    round_s = wear.min_round_s(charter, needs, planned.resources.link_bps)
+    for text, style in wear.lines(needs, round_s):
         if style:  # Only warnings have a style.
             screen.print(text, style)
         else:
             screen.detail(text, style)
+    if planned.has_write_cap(charter):
+        screen.print(wear.describe_write_cap(needs, round_s), "yellow")
 
 
 def agreement_file(options: PeerOptions, screen: Screen) -> Path:

@@ -127,7 +127,9 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     machine: Annotated[Literal["auto", "shared", "dedicated"], _limits(_MACHINE_HELP)] = "auto"
     max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None
     upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
-    anyway: Annotated[bool, _limits("Start even if this machine is too small for the run.", "--anyway")] = False
+    anyway: Annotated[bool, _limits("Start even if this machine is too small, or would wear its disk.", "--anyway")] = (
+        False
+    )
 
     listen: Annotated[list[str] | None, _network("Multiaddr to listen on; one lasting TCP port if left out.")] = None
     announce: Annotated[list[str] | None, _network(ANNOUNCE_HELP, metavar="HOST[:PORT]")] = None

@@ -124,7 +124,7 @@ class _Session:
                 pass  # The node has fetched a charter that needs other settings, so start again with those.
 
             charter = files.read(self._charter_file).charter
-            self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
+            self._adapt_to(charter)
             consent.ask_for_consent(self._options, charter, self._planned, self._screen, _label_of(self._text))
             return self._run_on_schedule(first_peer=None)
 
@@ -171,7 +171,7 @@ class _Session:
         devices_before = self._training.options.devices
         charter = _try_read_charter(self._charter_file)
         if charter:
-            self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
+            self._adapt_to(charter)
         if early_peer is not None and self._training.options.devices != devices_before:
             early_processes.close()  # Its trainer has started on all devices, which this charter does not suit.
             early_peer = None
@@ -180,6 +180,10 @@ class _Session:
         peer = early_peer or supervisor.Peer(self._node, self._training, self._on_event, preflight)
         peer.settings = self._node
         return peer
+
+    def _adapt_to(self, charter: Charter) -> None:
+        self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
+        self._schedule.write_cap.plan(charter, self._planned)
 
     def _watch_for_contention(self) -> None:
         """Start the thread that notices when the owner needs the machine, for example for a game."""
@@ -272,6 +276,7 @@ class _Session:
 
         if isinstance(stamped.event, events.TrainingProgress):
             self._schedule.contention.has_stepped = True
+        self._schedule.write_cap.see(stamped.event)
         if self._options.is_shared:
             self._schedule.rest.see(stamped.event)
         for listener in self._listeners:

@@ -4,7 +4,7 @@ The machine *idles*, which means that it runs no peer, for any of these reasons:
 
 - The user has typed `tapestry pause` (`pausing.py`).
 - The machine is about to suspend or shut down (`PowerManager`).
-- The traffic of `--monthly-gb` is used up, or the time is outside `--hours`.
+- The traffic of `--monthly-gb` or a month's disk writes (`WriteCap`) are used up, or the time is outside `--hours`.
 - Another program, such as a game, needs the machine (`Contention`).
 - The run has been resting for a while (`OfflineRest`).
 
@@ -26,6 +26,7 @@ from peers.running.pausing import Hours, IdleCause
 from peers.running.power.manager import PowerManager
 from peers.running.supervisor import Peer
 from peers.running.withdrawals import WithdrawalWatch
+from peers.running.write_cap import WriteCap
 from peers.terminal.figures import format_size
 from swarm.clock import pause_s, unix_s
 from swarm.errors import StateError
@@ -68,6 +69,7 @@ class Schedule:
         self._show_idle = show_idle
         self._resume_command = resume_command
         self._cap = cap
+        self.write_cap = WriteCap(state)
         self.contention = Contention()
         """Reports when another program, such as a game, needs the machine. The caller may replace these three."""
         self.rest = OfflineRest()
@@ -106,7 +108,7 @@ class Schedule:
         return self.power.reason or cause.reason
 
     def idle_cause(self) -> IdleCause:
-        """Return the reason to idle that the data cap, the hours, a resting run or a game gives, which may be none."""
+        """Return the reason to idle that a cap, the hours, a resting run or a game gives, which may be none."""
         cause = self._cause_from_options()
         return IdleCause(self.rest.reason or self.contention.reason) if cause is None else cause
 
@@ -117,7 +119,7 @@ class Schedule:
         return self._cause_from_options() is not None
 
     def _cause_from_options(self) -> IdleCause | None:
-        """Return the reason to idle that `--monthly-gb` or `--hours` gives now, if any."""
+        """Return the reason to idle that `--monthly-gb`, `--hours` or the cap on disk writes gives now, if any."""
         if self._cap is not None:
             try:
                 day = self._cap.resume_date()
@@ -130,7 +132,7 @@ class Schedule:
         if self._hours is not None and not self._hours.includes(datetime.fromtimestamp(unix_s())):
             start = f"{self._hours.begin:%H:%M}"
             return IdleCause(f"resting until {start}: its hours are {self._hours}", until=start)
-        return None
+        return self.write_cap.cause()
 
     def run(self, first: Peer | None, new_peer: Callable[[], Peer]) -> Path | None:
         """Run `first`, and a new peer after each idle period. Return the folder of the exported Shared Base, if any.

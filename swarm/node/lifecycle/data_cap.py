@@ -35,10 +35,13 @@ _BytesByDay = dict[date, Annotated[int, msgspec.Meta(ge=0)]]
 
 @dataclass(frozen=True)
 class DataCap:
-    """The monthly cap on one peer's traffic, for both directions together."""
+    """The monthly cap on one peer's traffic, for both directions together. With other `names`, it caps other bytes."""
 
     state: Path
     monthly_bytes: int
+    names: tuple[str, ...] = (_NODE_TRAFFIC_FILE, _HUB_TRAFFIC_FILE)
+    """The files in the state folder that hold the counts."""
+    overhead: float = _WIRE_OVERHEAD
 
     def used_bytes(self) -> int:
         """Return the traffic of the last 31 days, or raise `StateError` if a traffic file is damaged."""
@@ -84,7 +87,7 @@ class DataCap:
             with suppress(OSError, StateError):  # After a failure, the next try includes these bytes.
                 days = self._read(name)
                 today = date.fromtimestamp(unix_s())
-                days[today] = days.get(today, 0) + round(_WIRE_OVERHEAD * unsaved_bytes)
+                days[today] = days.get(today, 0) + round(self.overhead * unsaved_bytes)
                 replace_file(self.state / name, [msgspec.json.encode(days)])
                 unsaved_bytes = 0
 
@@ -101,7 +104,10 @@ class DataCap:
                 save()
 
     def _bytes_by_day(self) -> _BytesByDay:
-        return Counter(self._read(_NODE_TRAFFIC_FILE)) + Counter(self._read(_HUB_TRAFFIC_FILE))
+        total: Counter[date] = Counter()
+        for name in self.names:
+            total += Counter(self._read(name))
+        return total
 
     def _read(self, name: str) -> _BytesByDay:
         """Return the days in a traffic file that are still within the window."""

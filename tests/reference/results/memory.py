@@ -42,8 +42,9 @@ def _format_daily_writes(written_bytes: int, *, uses_files: bool) -> str:
 def largest_models() -> Rows:
     """Each cell gives the largest model that a PC can train in a [mode](../../guides/hardware.md), in billions of
     parameters, and its disk writes per day. The prediction assumes that all weights are trained with AdamW on home
-    links, with sequences of 2,048 tokens and a vocabulary of 32,000. "With files" means that the node keeps vectors on
-    disk because memory is short, which wears an SSD. `tapestry doctor` makes the same calculation for your machine.
+    links, with sequences of 2,048 tokens and a vocabulary of 32,000. Larger models may fit if the node keeps vectors in
+    files, but they are left out because that [wears an SSD](../../guides/hardware.md#system-memory). `tapestry doctor`
+    makes the same calculation for your machine.
     """
     yield "GPU", "memory", *get_args(MemoryMode)
     for gpu_gb, memory_gb in _GPU_AND_MEMORY_GB:

@@ -253,7 +253,7 @@ def test_memory_budget_that_is_no_number_is_refused() -> None:
         vector_budget_bytes(memory_gb=float("nan"))
 
 
-def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits() -> None:
+def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits_without_wearing_the_disk() -> None:
     runs_by_size = planned_llama_runs()
     pc = hypothetical_peer(gpu_gb=16, memory_gb=64)
 
@@ -263,8 +263,10 @@ def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits() -> None:
     for memory_mode, run in largest_runs.items():
         assert run is not None
         next_larger_run = runs_by_size[runs_by_size.index(run) + 1]
-        assert pc.with_memory_mode(memory_mode).fit(run) is not Fit.TOO_SMALL
-        assert pc.with_memory_mode(memory_mode).fit(next_larger_run) is Fit.TOO_SMALL
+        pc_in_mode = pc.with_memory_mode(memory_mode)
+        assert pc_in_mode.fit(run) is not Fit.TOO_SMALL
+        assert not pc_in_mode.wears_disk(run)
+        assert pc_in_mode.fit(next_larger_run) is Fit.TOO_SMALL or pc_in_mode.wears_disk(next_larger_run)
 
 
 def test_cpu_has_no_streamed_model_and_a_tiny_gpu_none_at_all() -> None:
