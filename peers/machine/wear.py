@@ -69,9 +69,14 @@ def remedy(needs: Needs) -> str:
     return f"with {memory_gb:,.1f} GB of memory for the peer, none is kept in a file"
 
 
+def days_within_cap(needs: Needs, round_s: float) -> float:
+    """Return the days of rounds in which the files of vectors take `MAX_MONTHLY_BYTES`."""
+    return MAX_MONTHLY_BYTES / file_bytes_per_day(needs, round_s)
+
+
 def describe_write_cap(needs: Needs, round_s: float) -> str:
     """Return a sentence on how `MAX_MONTHLY_BYTES` limits a shared PC."""
-    duration = format_duration(DAY_S * MAX_MONTHLY_BYTES / file_bytes_per_day(needs, round_s))
+    duration = format_duration(DAY_S * days_within_cap(needs, round_s))
     return f"to spare the disk, this PC trains for only about {duration} a month; --anyway lifts that limit"
 
 

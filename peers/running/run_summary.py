@@ -7,9 +7,11 @@ machine's link. `planned` has the trainer's settings and the machine's resources
 In an adapter run, peers train a LoRA adapter on *frozen* weights, which each trainer downloads once.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
+from peers.machine import wear
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
 from peers.machine.daily import PeerInRun
 from peers.machine.fit import PlannedPeer, describe_frozen
@@ -70,7 +72,9 @@ def summarise_run(
             disk_bytes=disk_bytes,
             share_of_day=parse_hours(options.hours).share_of_day if options.hours else 1.0,
             cap_bytes=monthly_bytes(options.monthly_gb),
+            write_cap_days=wear.days_within_cap(needs, round_s) if planned.has_write_cap(charter) else math.inf,
             may_rest=options.may_rest,
+            rests_offline=options.is_shared and charter.admits_volunteers and findings.auxiliary > 0,
         ).sentence
     else:
         traffic = format_size(sum(peer.round_bytes))

@@ -28,14 +28,14 @@ from tests.processes.shared_pc import GAME
 from tests.processes.starting import start_peer, start_printed_command
 
 WITH_EACH_TRAINER = pytest.mark.parametrize(
-    "trainer", [STAND_IN_TRAINER, pytest.param((), marks=LAB)], ids=["stand-in", "built-in"]
+    "trainer", [STAND_IN_TRAINER[1], pytest.param("", marks=LAB)], ids=["stand-in", "built-in"]
 )
 
 
 class RunWithSharedPc:
     """A public run with its server, and a volunteer that does not vote."""
 
-    def __init__(self, cleanup: ExitStack, folder: Path, trainer: tuple[str, ...], plan: str) -> None:
+    def __init__(self, cleanup: ExitStack, folder: Path, trainer: str, plan: str) -> None:
         run_json("corpus", "pack", write_labelled_text(folder / "text", "ada"), "--out", folder / "packed")
         # With this size, the reduced budget allows a checkpoint only every few minutes.
         config = write_model_config(folder, hidden_size=256, intermediate_size=1024)
@@ -51,10 +51,9 @@ class RunWithSharedPc:
             folder / "pc",
             self.invite,
             "--machine=shared",
-            *trainer,
             subcommand="join",
             command=(sys.executable, "-m", "tests.processes.shared_pc"),
-            environment={"GAME_FILE": str(self.game_file)},
+            environment={"GAME_FILE": str(self.game_file), "STAND_IN": trainer},
         )
 
     def start_game(self) -> None:
@@ -69,9 +68,7 @@ def large_files(state: Path) -> dict[Path, int]:
 
 
 @WITH_EACH_TRAINER
-def test_a_game_costs_no_checkpoint_and_no_download(
-    cleanup: ExitStack, tmp_path: Path, trainer: tuple[str, ...]
-) -> None:
+def test_a_game_costs_no_checkpoint_and_no_download(cleanup: ExitStack, tmp_path: Path, trainer: str) -> None:
     run = RunWithSharedPc(cleanup, tmp_path, trainer, "--keep-training")
     pc = run.pc
     pc.wait_for(events.FirstCounted)
@@ -99,8 +96,9 @@ def test_a_game_costs_no_checkpoint_and_no_download(
 
 @WITH_EACH_TRAINER
 def test_a_resting_pc_goes_offline_and_returns_for_the_final_model(
-    cleanup: ExitStack, tmp_path: Path, trainer: tuple[str, ...]
+    cleanup: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: str
 ) -> None:
+    monkeypatch.setattr("peers.cli.run.finish._WAKING_S", 1)  # The run would wait for a score from the stand-in.
     run = RunWithSharedPc(cleanup, tmp_path, trainer, "--tokens=500")
     pc = run.pc
     pc.wait_for(events.FirstCounted)

@@ -90,10 +90,11 @@ def _summarise_home_pcs() -> _Row:
 def _summarise_largest_model() -> _Row:
     largest_runs = largest_by_memory_mode(planned_llama_runs(), hypothetical_peer(gpu_gb=24, memory_gb=64))
     lean_size = memory.format_model_size(largest_runs["lean"])
-    streamed_size = memory.format_model_size(largest_runs["streamed"])
+    on_smaller_card = largest_by_memory_mode(planned_llama_runs(), hypothetical_peer(gpu_gb=16, memory_gb=64))
+    streamed_size = memory.format_model_size(on_smaller_card["streamed"])
     return _Row(
         "Largest model on a 24 GB card",
-        f"**{lean_size}** parameters, or {streamed_size} when offloading to 64 GB of RAM",
+        f"**{lean_size}** parameters; a 16 GB card trains {streamed_size} by offloading to 64 GB of RAM",
         _format_basis(memory.largest_models, page="hardware", conditions="not run on a GPU"),
     )
 

@@ -50,8 +50,8 @@ def read_counts(volunteer: Peer, server: Peer) -> dict[str, Any]:
 
 
 def quoted_by_join(volunteer: Peer) -> int:
-    """Return the bytes of traffic that the consent screen has named."""
-    quote = re.search(r"The whole run, .*: ([\d.]+) (MB|GB) of traffic", volunteer.output)
+    """Return the lower end of the traffic that the consent screen has named."""
+    quote = re.search(r"Whole run, .*: ([\d.]+)(?:-[\d.]+)? (MB|GB)", volunteer.output)
     assert quote, volunteer.output
     return round(float(quote[1]) * {"MB": 1e6, "GB": 1e9}[quote[2]])
 

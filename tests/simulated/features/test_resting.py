@@ -12,6 +12,8 @@ from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
+from swarm.clock import monotonic_s
+from swarm.node.lifecycle.config import ASK_ABOUT_REST_EVERY_S, ONLINE_REST_S
 from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
 from tests.charters import founded_charter, shrink_charter
@@ -121,6 +123,24 @@ async def test_resting_run_can_be_finished() -> None:
 
     assert last_round == rests_of(sim, 0)[0].round + 1
     await finish_and_check(sim)
+
+
+@pytest.mark.parametrize("rest_s", [0, ONLINE_REST_S])
+@in_virtual_time
+async def test_server_waits_for_offline_pcs_only_after_a_long_rest(rest_s: float) -> None:
+    sim = await train_past_the_plan()
+    rest = sim.peers[0].engine.rest
+    await asyncio.sleep(rest_s)
+    assert rest.is_undisturbed
+
+    await run_finish(sim, rounds=1)
+    assert not rest.is_undisturbed
+    finished_s = monotonic_s()
+    await rest.wait_for_offline_peers()
+
+    has_waited = monotonic_s() - finished_s > ASK_ABOUT_REST_EVERY_S
+    assert has_waited == bool(rest_s)
+    await sim.finish()
 
 
 @in_virtual_time

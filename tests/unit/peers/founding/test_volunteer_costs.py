@@ -9,7 +9,10 @@ from peers.founding import summary
 from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS
 from peers.founding.volunteer_costs import budget_warnings, preset_for_volunteers, quote_volunteer
+from peers.machine.daily import PeerInRun
 from peers.machine.fit import hypothetical_peer
+from peers.machine.peer_role import RunPeers
+from peers.machine.quote import Quote, quote_costs
 from peers.running.configs import node_config
 from peers.running.credit.sums import Sums
 from peers.running.options import PeerOptions
@@ -52,6 +55,46 @@ def test_found_join_and_the_page_quote_the_same_for_a_short_run() -> None:
     figures = figures_of(Sums(rules.run_id), rules, {}, state="waiting", invite=None, now_s=0)
     assert figures.costs == quote
     assert quote.sentence in render_files(figures)["index.html"].decode()
+
+
+def test_quote_shows_both_ends_of_its_ranges() -> None:
+    traffic = {"traffic_bytes": 950 * 10**9, "max_traffic_bytes": 1400 * 10**9}
+    writes = {"written_bytes": 126 * 10**9, "max_written_bytes": 227 * 10**9}
+
+    quote = Quote(run_s=None, disk_bytes=9 * 10**9, **traffic, **writes)
+
+    assert quote.sentence == "A month: power, 950 GB-1.4 TB traffic, 126-227 GB writes, 9.0 GB disk."
+
+
+def test_upper_end_of_the_quote_has_stops_and_uploads_to_newcomers() -> None:
+    charter = found(RunOptions(keeps_training=True), 1e9)
+    run_peers = RunPeers(trainers=50, auxiliary=2, dialable=12)
+
+    def quote(peer: PeerInRun) -> Quote:
+        return quote_costs(peer, round_s=300, tokens_per_s=1e5, file_bytes=0, disk_bytes=0)
+
+    behind_nat = PeerInRun(charter=charter, run_peers=run_peers, is_dialable=False)
+    closed = quote(behind_nat)
+    dialable = quote(dataclasses.replace(behind_nat, is_dialable=True))
+
+    state_bytes = behind_nat.run.whole.state_bytes
+    assert closed.max_written_bytes >= closed.written_bytes + 30 * behind_nat.stop_written_bytes
+    assert closed.max_traffic_bytes >= closed.traffic_bytes + 30 * state_bytes
+    # The other 49 trainers get the state from 12 peers, which makes four uploads a day.
+    assert dialable.max_traffic_bytes >= dialable.traffic_bytes + 30 * (1 + 4) * state_bytes
+
+
+def test_upper_end_of_a_short_run_has_a_month_of_rest() -> None:
+    peer = PeerInRun(
+        charter=found(SHORT_RUN), run_peers=RunPeers(trainers=1, auxiliary=1, dialable=1), is_dialable=False
+    )
+    costs = {"round_s": 60, "tokens_per_s": 1e5, "file_bytes": 0, "disk_bytes": 0}
+
+    offline = quote_costs(peer, **costs)
+    online = quote_costs(peer, **costs, rests_offline=False)
+
+    assert offline.max_traffic_bytes >= offline.traffic_bytes + 1e9
+    assert online.max_traffic_bytes == pytest.approx(offline.max_traffic_bytes + 10e9)
 
 
 def test_lone_cpu_is_not_promised_the_duration_that_was_planned_for_a_gpu() -> None:

@@ -266,8 +266,8 @@ def test_weak_sandbox_and_wrong_clock_are_reported_before_the_question(pc: Membe
 
 
 def read_monthly_traffic(cost_line: str) -> float:
-    """Return the number before "of traffic", in whichever unit the line has it."""
-    return float(re.findall(r"([\d.]+) \w+ of traffic", cost_line)[0])
+    """Return the lower end of the traffic, in whichever unit the line has it."""
+    return float(re.findall(r"A month: power, ([\d.]+)", cost_line)[0])
 
 
 @pytest.mark.parametrize(
@@ -295,7 +295,7 @@ def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batc
     assert is_useful == (verdict != "too slow")
     assert is_useful_without_training
     assert max(cell_len(line) for line in lines) < 80
-    assert "500 GB of traffic" in lines_with_cap[-1]
+    assert "power, 500 GB traffic" in lines_with_cap[-1]
     nine_hours_share = read_monthly_traffic(cost_line) * 9 / 24
     assert read_monthly_traffic(lines_at_night[-1]) == pytest.approx(nine_hours_share, abs=0.1)
 
