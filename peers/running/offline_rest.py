@@ -32,8 +32,8 @@ class OfflineRest:
     def __init__(self, is_over: Callable[[], bool] = lambda: False) -> None:
         self._is_over = is_over
         self._offline_from_s = math.inf
-        self._next_question_s = -math.inf
-        self._question: threading.Thread | None = None
+        self._next_question_s = math.inf
+        """When the servers are asked next. It is infinite while a question is open."""
 
     @property
     def reason(self) -> str:
@@ -52,13 +52,12 @@ class OfflineRest:
 
     def ask_if_due(self) -> None:
         """Ask the servers in the background. No peer may run meanwhile, since only one process can have the ledger."""
-        is_asking = self._question is not None and self._question.is_alive()
-        if is_asking or not self.reason or process_s() < self._next_question_s:
-            return
-        self._next_question_s = process_s() + ASK_ABOUT_REST_EVERY_S
-        self._question = threading.Thread(target=self._ask, daemon=True)
-        self._question.start()
+        if self.reason and process_s() >= self._next_question_s:
+            self._next_question_s = math.inf
+            threading.Thread(target=self._ask, daemon=True).start()
 
     def _ask(self) -> None:
         if self._is_over():
             self._offline_from_s = math.inf
+        else:
+            self._next_question_s = process_s() + ASK_ABOUT_REST_EVERY_S

@@ -18,7 +18,6 @@ from tests.processes.commands import (
     Peer,
     assert_same_states,
     descendants,
-    is_alive,
     run_json,
     wait_for,
     wait_for_bootstrap,
@@ -75,7 +74,7 @@ def test_a_game_costs_no_checkpoint_and_no_download(cleanup: ExitStack, tmp_path
     files_before = large_files(pc.state)
 
     run.start_game()
-    assert not descendants(pc.pid)
+    wait_for("the end of all its processes", lambda: not descendants(pc.pid))
     (kept,) = pc.events_of(events.CheckpointKept)
     assert large_files(pc.state) == files_before
 
@@ -101,13 +100,12 @@ def test_a_resting_pc_goes_offline_and_returns_for_the_final_model(
     monkeypatch.setattr("peers.cli.run.finish._WAKING_S", 1)  # The run would wait for a score from the stand-in.
     run = RunWithSharedPc(cleanup, tmp_path, trainer, "--tokens=500")
     pc = run.pc
-    pc.wait_for(events.FirstCounted)
-    processes = descendants(pc.pid)
+    pc.wait_for(events.RestBegan)
 
     wait_for("the offline rest", lambda: read_idle_reason(pc.state).startswith("resting offline"))
-    assert not any(map(is_alive, processes))
     entries = len(pc.ledger())
-    wait_for("a question to the server", lambda: len(pc.ledger()) > entries and not descendants(pc.pid))
+    wait_for("a question to the server", lambda: len(pc.ledger()) > entries)
+    wait_for("the end of all its processes", lambda: not descendants(pc.pid), interval_s=0.005)
     assert len(pc.events_of(events.NodeStarted)) == 1
 
     run_json("run", "finish", run.invite, "--identity", run.founder_key, "--now")

@@ -112,7 +112,7 @@ def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
     assert [line.split()[1] for line in lines] == ["float32", "lean", "streamed"]
     assert all("of writes a day" in line for line in lines)
     assert "billion" in lines[1]
-    assert "in files" in lines[2]
+    assert not any("in files" in line for line in lines), "a model that wears the disk is not recommended"
 
 
 @pytest.mark.parametrize(
