@@ -304,6 +304,7 @@ def test_status_works_for_a_peer_that_is_not_a_service() -> None:
         schedule = Schedule(state, hours=None, show_idle=show_idle, resume_command="tapestry resume")
         show_idle.side_effect = lambda _reason: schedule.stop()
         schedule.run(first=None, new_peer=fail_to_connect)
+        pausing.pause(state)  # The schedule's end has ended the pause too.
         assert "paused: this machine is free" in tapestry("status")
 
     assert run_for_json("status")["peers"][0]["doing"] == "not running"
