@@ -126,14 +126,10 @@ class StoredRun:
         """
         started: dict[str, Peer] = {}
         with self.alone(), chdir(self.folder), ExitStack() as stack:
-            for state, (command, *argv) in self.commands.items():
+            for state in self.commands:
                 if state in without:
                     continue
-                argv = [wait_for_bootstrap(started[SERVER])["invite"] if word == INVITE else word for word in argv]
-                argv += (more or {}).get(state, ())
-                if "--listen" not in argv:
-                    argv += ["--listen", LOOPBACK]
-                started[state] = Peer(self.folder / state, *argv, subcommand=command)
+                started[state] = self.start(state, started, (more or {}).get(state, ()))
                 stack.callback(started[state].kill)
                 if state == SERVER:
                     wait_for_bootstrap(started[SERVER])  # the others need it to listen
@@ -142,3 +138,12 @@ class StoredRun:
                 job = RunningCommand(*arguments, command=[sys.executable], environment=_ON_LOOPBACK)
                 stack.callback(job.end, signal.SIGTERM)  # a killed torchrun would leave its ranks behind
             yield started
+
+    def start(self, state: str, started: Mapping[str, Peer], more: Sequence[str] = ()) -> Peer:
+        """Starts the command of one state folder within `running`, with further options. The caller ends it."""
+        command, *argv = self.commands[state]
+        argv = [wait_for_bootstrap(started[SERVER])["invite"] if word == INVITE else word for word in argv]
+        argv += more
+        if "--listen" not in argv:
+            argv += ["--listen", LOOPBACK]
+        return Peer(self.folder / state, *argv, subcommand=command)

@@ -7,7 +7,9 @@ The records after its rollback lack eva's admission, which only the members can 
 import asyncio
 import re
 import shutil
+import signal
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -261,7 +263,7 @@ def test_the_admitted_member_trains_again_after_the_command_on_the_screen(tmp_pa
     run = StoredRun.unpack(NAME, tmp_path)
     members = run.decided["members"]
 
-    with run.running(dict.fromkeys(members, STAND_IN_TRAINER), without=["di"]) as peers:
+    with run.running(dict.fromkeys(members, STAND_IN_TRAINER), without=["di"]) as peers, ExitStack() as cleanup:
         ada = peers["ada"]
         wait_for("the loss on ada's screen", lambda: LOST_ADMISSION in unwrap(ada.output))
         note = ada.wait_for(events.Note, lambda note: LOST_ADMISSION in note.text)
@@ -270,7 +272,11 @@ def test_the_admitted_member_trains_again_after_the_command_on_the_screen(tmp_pa
         for name in ("bo", "cy"):  # Ada's first signature still counts.
             run_json(*command[:2], invite, *command[2:], "--identity", run.decided["key_files"][name])
 
-        counted = peers["eva"].wait_for_own_update()
+        # Eva's peer ends when it finds that the rules in force do not admit it, which may or may not have happened.
+        peers["eva"].end(signal.SIGTERM)
+        eva = run.start("eva", peers, STAND_IN_TRAINER)
+        cleanup.callback(eva.kill)
+        counted = eva.wait_for_own_update()
         at_ada = ada.wait_for(events.RoundCommitted, lambda event: event.round == counted.round)
 
     assert at_ada.state_digest == counted.state_digest
