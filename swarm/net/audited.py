@@ -12,7 +12,6 @@ Peers may run different releases of Tapestry, so each frame is encoded for the r
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
 from types import UnionType
 from typing import Any, TypeVar, overload
 
@@ -97,7 +96,10 @@ class AuditedStream:
 
         # `compute` moves work on many bytes to a worker thread. Other frames count as empty, and so stay on the loop.
         chunk_bytes = len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0
-        encode = partial(compute, chunk_bytes, self._encode, frame, release)
+
+        async def encode() -> EncodedFrame:
+            return await compute(chunk_bytes, self._encode, frame, release)
+
         if self.shared_results is not None and isinstance(frame, wire.ChunkResult):
             payload, digest = await self.shared_results.get(frame, release, encode)
         else:
