@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from swarm import events
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.node.lifecycle.config import ASK_ABOUT_REST_EVERY_S, ONLINE_REST_S
+from swarm.node.lifecycle.config import ONLINE_REST_S, RETURN_FROM_OFFLINE_S
 from swarm.round.context import Context
 from swarm.round.timing import handover
 from swarm.round.timing.shortages import lacks_trainers
@@ -33,8 +33,6 @@ COST_OF_WAITING = (
 )
 """`make lab NAME=quote` measures that rate."""
 _CHECK_EVERY_S = 5.0
-_RETURN_S = 120.0
-"""How long a PC may take from hearing that the rest is over until it announces itself."""
 
 
 class RestWatch:
@@ -66,7 +64,7 @@ class RestWatch:
         ended_s = min(self._ended_s, monotonic_s())
         was_long = ended_s - self._began_s >= ONLINE_REST_S
         if was_long and self._ctx.peer.is_auxiliary and self._ctx.run.charter.admits_volunteers:
-            wait_s = ended_s + ASK_ABOUT_REST_EVERY_S + _RETURN_S - monotonic_s()
+            wait_s = ended_s + RETURN_FROM_OFFLINE_S - monotonic_s()
             if wait_s > 0:
                 self._ctx.peer.note(f"waiting {math.ceil(wait_s / 60)} min for PCs that have rested offline")
                 await asyncio.sleep(wait_s)

@@ -228,6 +228,16 @@ class Steering:
         counter = TokensOnRecord(self._genesis.charter, self._chain.record)
         return counter.is_run_resting(self.rules, self.end.round, self.tokens())
 
+    def has_trainer_online(self) -> bool:
+        """Return whether a peer that has trained in a recent round is still announced."""
+        online = {peer for peer, announcement in self._announced.items() if announcement.phase != "leaving"}
+        first = self._chain.position(max(0, self.end.round - RECENT_RECORDS))
+        for _, decided in walk_stored_chain(self._genesis, self._chain.record, first):
+            roster = decided.roster
+            if any(roster.peers[index] in online for index in roster.trainers):
+                return True
+        return False
+
     def curve(self) -> Curve:
         """Return the held-out losses in the records. In a long run, only a sample of the records is read."""
         self._report("reading the held-out losses on record")

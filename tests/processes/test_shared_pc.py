@@ -97,7 +97,8 @@ def test_a_game_costs_no_checkpoint_and_no_download(cleanup: ExitStack, tmp_path
 def test_a_resting_pc_goes_offline_and_returns_for_the_final_model(
     cleanup: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trainer: str
 ) -> None:
-    monkeypatch.setattr("peers.cli.run.finish._WAKING_S", 1)  # The run would wait for a score from the stand-in.
+    # The run would wait for a score from the stand-in.
+    monkeypatch.setattr("peers.cli.run.finish._waking_s", lambda steering: 1)
     run = RunWithSharedPc(cleanup, tmp_path, trainer, "--tokens=500")
     pc = run.pc
     pc.wait_for(events.RestBegan)

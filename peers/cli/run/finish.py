@@ -21,6 +21,7 @@ from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.compat.charters import scoring_rounds
 from swarm.errors import UsageError
+from swarm.node.lifecycle.config import RETURN_FROM_OFFLINE_S
 from swarm.telemetry.warnings import HOW_TO_SCORE, earlier_was_better
 from swarm.versioning import serialization
 
@@ -124,7 +125,7 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
         has_been_scored = curve is not None and bool(curve.recent)
         scoring_wait_s = _scoring_wait_s(charter, rounds, position.round) if has_been_scored else _MIN_SCORING_WAIT_S
         if steering.is_resting():
-            scoring_wait_s = max(scoring_wait_s, _WAKING_S)
+            scoring_wait_s = max(scoring_wait_s, _waking_s(steering))
 
     run = replace(charter.run, final_rounds=final_rounds, scoring_seconds=scoring_wait_s)
     if run == charter.run:
@@ -154,6 +155,13 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
 
 def _unchanged(rules: Rules) -> Outcome:
     return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
+
+
+def _waking_s(steering: "Steering") -> int:
+    """Return the time that the trainers of a resting run need to come back. Shared PCs may be resting offline."""
+    if steering.rules.charter.admits_volunteers and not steering.has_trainer_online():
+        return round(RETURN_FROM_OFFLINE_S)
+    return _WAKING_S
 
 
 def _scoring_wait_s(charter: Charter, rounds: int, rounds_so_far: int) -> int:

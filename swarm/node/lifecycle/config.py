@@ -25,6 +25,8 @@ ONLINE_REST_S = 600.0
 """How long a shared PC stays online in a resting run, whose founder often decides at once."""
 ASK_ABOUT_REST_EVERY_S = 300.0
 """How often it then asks the servers whether the run still rests."""
+RETURN_FROM_OFFLINE_S = ASK_ABOUT_REST_EVERY_S + 120.0
+"""How long such a PC may take to hear that the rest is over, and to announce itself again."""
 
 NOTHING_ALLOWED = Restrictions(label=Label.PRIVATE, residency=frozenset(), uses=frozenset(), votes=False)
 """The restrictions on data that no policy describes. They are the default, so that a node fails closed."""

@@ -6,14 +6,16 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from peers.cli.run import set_
+from peers.cli.run import finish, set_
+from peers.cli.run.enacting import open_steering
 from peers.cli.run.set_ import SetOptions
+from peers.cli.run.visit import Outcome, Visit
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.clock import monotonic_s
-from swarm.node.lifecycle.config import ASK_ABOUT_REST_EVERY_S, ONLINE_REST_S
+from swarm.node.lifecycle.config import ASK_ABOUT_REST_EVERY_S, ONLINE_REST_S, RETURN_FROM_OFFLINE_S
 from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
 from tests.charters import founded_charter, shrink_charter
@@ -23,6 +25,7 @@ from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.commands import run_finish, run_rollback, run_set, run_sign_file
 from tests.simulated.features.helpers import SHORT_ROUND_S, small_public_charter
 from tests.simulated.features.public_page import PublicPage
+from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     finish_and_check,
@@ -122,6 +125,24 @@ async def test_resting_run_can_be_finished() -> None:
     await wait_until(lambda: sim.committed(1) == sim.committed(2) == last_round)
 
     assert last_round == rests_of(sim, 0)[0].round + 1
+    await finish_and_check(sim)
+
+
+@in_virtual_time
+async def test_final_score_waits_longer_once_all_trainers_are_offline() -> None:
+    sim = await train_past_the_plan()
+
+    async def waking_s() -> object:
+        async def command(visit: Visit) -> Outcome:
+            return Outcome({"waking_s": finish._waking_s(await open_steering(visit))})
+
+        return (await run_as_member(sim, command)).fields["waking_s"]
+
+    await say_goodbye(sim, 1)
+    assert await waking_s() == finish._WAKING_S
+    await say_goodbye(sim, 2)
+    await asyncio.sleep(ASK_ABOUT_REST_EVERY_S)
+    assert await waking_s() == RETURN_FROM_OFFLINE_S
     await finish_and_check(sim)
 
 
