@@ -26,12 +26,14 @@ class Predecessor(_Part, frozen=True, kw_only=True):
     run_id: str = ""
     """The earlier run's id. It is empty if this run continues no other."""
     round: int = 0
+    """The earlier run's round whose Shared Base is this run's initial weights."""
     record: str = ""
     """The hex digest of that round's commit record, which is empty for round 0."""
 
 
 class RunTable(_Part, frozen=True, kw_only=True):
     name: str
+    """The name under which screens, the public page and model cards show the run."""
     created: int
     """Unix time in seconds. It is part of the run id, so otherwise equal charters start different runs."""
     expires: int
@@ -42,7 +44,9 @@ class RunTable(_Part, frozen=True, kw_only=True):
     scoring_seconds: int = 0
     """If above 0, the last round only scores the final model, and waits this long for a trainer to do so."""
     description: str = ""
+    """What the run is for, in up to 1,000 characters. `tapestry charter show` and the public page show it."""
     contact: str = ""
+    """How to reach the run's organisers, such as a mail address. It is shown beside the description."""
     install_from: str = ""
     """The git URL from which the run's page tells volunteers to install Tapestry. Peers never fetch it."""
     predecessor: Predecessor = Predecessor()
@@ -59,8 +63,9 @@ class Recipe(_Part, frozen=True, kw_only=True):
     optimizer: Literal["adamw", "muon"] = "adamw"
     """`muon`: Muon for the matrices between embeddings and head, and AdamW for all else."""
     beta1: float = 0.9
+    """AdamW's decay rate for the mean of the gradients."""
     beta2: float = 0.999
-    """`beta1` and `beta2` are AdamW's decay rates for the mean and the square of the gradients."""
+    """AdamW's decay rate for the square of the gradients."""
     decays_vectors: bool = True
     """Whether weight decay also applies to norms, biases and other vectors."""
     max_grad_norm: float = 0.0
@@ -127,6 +132,7 @@ class Training(_Part, frozen=True, kw_only=True):
     inner_lr: float = 2e-3
     """Peak learning rate of the built-in trainer, for both AdamW and Muon."""
     inner_weight_decay: float = 0.1
+    """The built-in trainer's decoupled weight decay. A schedule of the outer optimizer may scale it down."""
     recipe: Recipe = Recipe()
     fragments: int = 1
     """The model is split into this many fragments, and each round averages one of them (Streaming DiLoCo). More
@@ -186,7 +192,9 @@ class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind
     """Outer SGD with Nesterov momentum (DiLoCo, arXiv 2311.08105)."""
 
     lr: float = 0.7
+    """The outer learning rate. With 1 and no momentum, a round applies the plain mean of the updates."""
     momentum: float = 0.9
+    """The share of the momentum vector that each outer step keeps. 0 turns momentum off."""
     full_lr_peers: int = 0
     """The number of equally weighted peers at which the outer rate reaches `lr`. The rate is 1 for a single peer and is
     interpolated linearly in between. 0 turns this scaling off."""
@@ -195,17 +203,22 @@ class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind
     schedule: Literal["constant", "adaptive", "on_request"] = "constant"
     """With `adaptive`, `lr` and `momentum` are upper limits. The actual values, the inner rate and the weight decay
     depend on the number of peers and the run's length, and momentum fades with `lr_decay`. With `on_request`, a round
-    takes the plain mean unless most [loops ask for momentum](../start/own-loop.md#outer-momentum)."""
+    takes the plain mean unless most [loops ask for momentum](../guides/frameworks.md#outer-momentum)."""
 
 
 class AdamW(_Part, frozen=True, kw_only=True, tag="adamw", tag_field="kind"):
     """Outer AdamW (arXiv 1711.05101), with a constant rate."""
 
     lr: float = 1e-3
+    """The outer learning rate."""
     beta1: float = 0.9
+    """The decay rate for the mean of the averaged updates."""
     beta2: float = 0.95
+    """The decay rate for their square."""
     eps: float = 1e-8
+    """The term that is added to the denominator, so that it is never zero."""
     weight_decay: float = 0.1
+    """The decoupled weight decay. Each outer step shrinks the weights by `lr` times this share."""
 
 
 class PinnedOuter(_Part, frozen=True, kw_only=True, tag="plugin", tag_field="kind"):
@@ -214,16 +227,18 @@ class PinnedOuter(_Part, frozen=True, kw_only=True, tag="plugin", tag_field="kin
     name: str
     """Its entry point in the group `tapestry.outer_optimizers`."""
     version: str
+    """The version that its class declares, which every peer must have installed."""
     digest: str
     """The hex digest of its self-test, which every peer must reproduce."""
     vectors: int
     """The number of its float32 state vectors."""
     lr: float
+    """The learning rate that its class is given."""
 
 
 class DeclaredOuter(_Part, frozen=True, kw_only=True, tag="declared", tag_field="kind"):
-    """The trainers' own AdamW, Adam or SGD, in [mode `gradient`](../guides/gradients.md). They declare its settings
-    with every update, and each round's record has the median of those."""
+    """The trainers' own AdamW, Adam or SGD, in [mode `gradient`](../guides/frameworks.md#average-gradients). They
+    declare its settings with every update, and each round's record has the median of those."""
 
 
 Outer = Nesterov | AdamW | PinnedOuter | DeclaredOuter
@@ -238,9 +253,11 @@ class PinnedCodec(_Part, frozen=True, kw_only=True):
     name: str = ""
     """Its entry point in the group `tapestry.codecs`. It is empty unless `reduce.codec` is `plugin`."""
     version: str = ""
+    """The version that its class declares, which every peer must have installed."""
     digest: str = ""
     """The hex digest of its self-test, which every peer must reproduce."""
     block_elements: int = 0
+    """The number of elements that it encodes together as one block."""
     block_bytes: int = 0
     """The size of an encoded block."""
     max_norm_growth: float = 0.0
@@ -359,8 +376,11 @@ class Deadlines(_Part, frozen=True, kw_only=True):
     absolute deviation. That deadline is kept between `floor_s` and `ceiling_s` seconds."""
 
     floor_s: float = 2.0
+    """The shortest deadline of a phase, in seconds. Raise it if a very distant peer misses most rounds."""
     ceiling_s: float = 60.0
+    """The longest deadline of a phase, in seconds."""
     mad_factor: float = 6.0
+    """How many median absolute deviations a phase may take beyond its median. More waits longer for slow peers."""
     slowest_bps: int = 0
     """The slowest link that rounds wait for, in bits per second. The floor and the ceiling then grow with the size of
     the model, although a silent peer is dropped sooner. With 0, they are the same for every model."""
@@ -445,11 +465,13 @@ class Corpus(_Part, frozen=True, kw_only=True):
     """A corpus is open text, packed as token shards, which peers pass on to each other."""
 
     name: str
+    """The name under which screens and scores show the corpus."""
     digest: str
     """Hex BLAKE3 of its contents (`swarm.corpora.contents`), by which every piece of every file can be checked."""
     bytes: int
     """The total size of the corpus's files."""
     tokens: int
+    """The number of tokens in all its shards."""
     licences: tuple[str, ...]
     """The licences of the corpus's data sets, as their policy wrote them."""
     share: float = 0.0
@@ -479,12 +501,14 @@ class Data(_Part, frozen=True, kw_only=True):
 
 class Region(_Part, frozen=True, kw_only=True):
     name: str
+    """The name by which messages and audits refer to the region."""
     jurisdictions: tuple[str, ...]
     """The countries between which individual updates may travel, as ISO 3166 alpha-2 codes."""
 
 
 class Member(_Part, frozen=True, kw_only=True):
     name: str
+    """The name by which passports, commands and screens refer to the member."""
     key: PeerId
     """The member's first key, written as a peer id. It signs passports and never runs a peer. It stays in the charter
     when `tapestry run rekey` replaces it."""
@@ -518,6 +542,7 @@ class Charter(_Part, frozen=True, kw_only=True):
     """The payload that founders sign; `swarm.charter.signing.run_id` hashes it."""
 
     version: Literal[1] = 1
+    """The version of the charter's format."""
     needs: str = ""
     """The oldest release that can read this charter, such as "0.2". If it is empty, every release can. An
     amendment may raise it, and every peer must then run that release or a later one."""

@@ -42,6 +42,7 @@ class Adapter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     frozen_digest: str = ""
     """The digest of the frozen model's config and weights, with which peers verify their download."""
     frozen_parameters: int = 0
+    """The number of parameters in the frozen model."""
     frozen_bytes: int = 0
     """The total size of the frozen model's files."""
 

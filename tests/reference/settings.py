@@ -28,10 +28,10 @@ A recipe is a TOML file that lists the stages of [a build](../guides/builds.md) 
 results must pass. Each stage's `data` names data sets of your [policy](policy.md)."""
 
 
-def _list_structs(field_type: types.Type) -> list[types.StructType]:
+def list_structs(field_type: types.Type) -> list[types.StructType]:
     """Return the structs that a field can hold, each of which is a table in TOML. A plain key has none."""
     if isinstance(field_type, types.CollectionType):
-        return _list_structs(field_type.item_type)
+        return list_structs(field_type.item_type)
     alternatives = field_type.types if isinstance(field_type, types.UnionType) else (field_type,)
     return [alternative for alternative in alternatives if isinstance(alternative, types.StructType)]
 
@@ -46,8 +46,8 @@ def _describe_default(field: types.Field) -> str:
 
 def _document_keys(struct: types.StructType, meanings: dict[str, str], prefix: str = "") -> Blocks:
     """Yield the plain keys of a TOML table, and then a section for each table inside it."""
-    plain_fields = [field for field in struct.fields if not _list_structs(field.type)]
-    table_fields = [field for field in struct.fields if _list_structs(field.type)]
+    plain_fields = [field for field in struct.fields if not list_structs(field.type)]
+    table_fields = [field for field in struct.fields if list_structs(field.type)]
 
     rows = []
     for field in plain_fields:
@@ -67,7 +67,7 @@ def _document_table(name: str, field: types.Field, meaning: str) -> Blocks:
         meaning = f"This table is required. {meaning}"
     yield format_paragraph(meaning)
 
-    for struct in _list_structs(field.type):
+    for struct in list_structs(field.type):
         if struct.tag:
             suffix = " (default)" if isinstance(field.default, struct.cls) else ""
             yield f'### `{struct.tag_field} = "{struct.tag}"`{suffix}'
