@@ -2,6 +2,10 @@
 
 These are the cap on one member's weight, and the planned tokens of a round, of which the learning rate's schedule
 counts at most a few times as many (`swarm.chain.token_limit`).
+
+The limits also hold back an honest peer that is much faster than the others. In short simulations of a tiny model, they
+cost four members nothing at speeds of 1:4:4:4, and 2.3 % of the loss at 1:1:1:8. Nine volunteers, one of them ten times
+as fast as the rest, lost 3.0 %.
 """
 
 import math

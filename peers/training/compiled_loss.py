@@ -5,6 +5,8 @@ longer with every layer, and would return all gradients at once, in addition to 
 
 Both wrappers first call `torch.compile` inside a forward pass. It refuses some versions of Python, and only a failure
 within a pass reaches all of a trainer's processes.
+
+A kernel library such as Liger could also fuse the loss, but machines without Triton would need a second implementation.
 """
 
 from collections.abc import Sequence

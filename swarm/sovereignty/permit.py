@@ -25,7 +25,7 @@ class Kind(StrEnum):
     HELLO = "hello"
     REQUEST = "request"
     CONTROL = "control"
-    """Joins, rosters, proposals and status."""
+    """Joins, rosters, proposals and status, and the megabytes of filler with which a starting peer tests its link."""
     VOTE = "vote"
     VERDICT = "verdict"
     """This peer's own vote on the model that a round proposes, which it has scored on held-out data."""

@@ -11,6 +11,8 @@ The route to a peer depends on the two ends:
 A peer that cannot be dialled keeps an idle stream open (*parked*) at each of its relays (`relay.py`), which join
 callers' streams to it. Once the caller has proved its identity (`circuit.py`), it is served as on any other incoming
 stream. A *lane* is a direct TCP connection for bulk data, which bypasses libp2p.
+
+p2pd's own relays are not used, because they cut a connection after 128 KiB or two minutes.
 """
 
 import asyncio
