@@ -7,7 +7,7 @@ rem This does not ask `uv tool dir`, because cmd would garble a user's name that
 if not defined UV_TOOL_DIR set "UV_TOOL_DIR=%APPDATA%\uv\tools"
 set "PYTHON=%UV_TOOL_DIR%\tapestry-swarm\Scripts\python.exe"
 if not exist "%PYTHON%" (
-    echo Install Tapestry first, as docs\guides\windows.md says, or set UV_TOOL_DIR to what `uv tool dir` prints.
+    echo Install Tapestry first, as docs\guides\installing.md says, or set UV_TOOL_DIR to what `uv tool dir` prints.
     exit /b 2
 )
 set "PYTHONPATH=%CD%"

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 
-USE_WSL2 = "use Tapestry in WSL2, which `wsl --install` sets up (docs/guides/windows.md)"
+USE_WSL2 = "use Tapestry in WSL2, which `wsl --install` sets up (docs/guides/installing.md)"
 FIREWALL_REMEDY = "a firewall blocks this Python: allow its outgoing connections in your firewall or security suite"
 LONG_PATH_REMEDY = "choose a folder with a shorter path, or have an administrator turn on Windows' LongPathsEnabled"
 _RUNTIME_REMEDY = (

@@ -35,7 +35,7 @@ _TRIAL_MICRO_BATCHES = 2
 """Two micro-batches behave like a whole batch: the first allocates the gradients, and the second adds to them."""
 _MISSING_COMPILER = r"C(\+\+)? compiler|Python\.h"
 _INSTALL_HINT = "; for faster steps, install g++ and Python's headers (python3-dev)"
-_WINDOWS_HINT = "; for faster steps, a GPU needs triton-windows and a CPU needs MSVC (docs/guides/windows.md)"
+_WINDOWS_HINT = "; for faster steps, a GPU needs triton-windows and a CPU needs MSVC (docs/guides/installing.md)"
 
 
 @dataclass(frozen=True)

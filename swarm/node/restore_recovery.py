@@ -14,6 +14,10 @@ The peer declares the gap in its ledger (`swarm.sovereignty.gaps`), and then rec
     updates    It drops its residual. Under secure sums the open round counts as spent, so it signs no list and reveals
                no mask there. The built-in trainer also reshuffles its text, so that it does not remake a lost update.
     privacy    Its trainer is told how many private steps are lost, and charges them to its account again.
+
+This has limits. A copy from the peer's very last round shows neither sign, a witness notices nothing, and a peer that
+reaches nobody at its start may join one attempt before it notices. A run's shared text and a cluster's job are not
+reshuffled. Privacy that was spent in rounds which a rollback has since undone is on no record, so it is not charged.
 """
 
 import asyncio

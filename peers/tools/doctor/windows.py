@@ -55,7 +55,7 @@ def check_kernels() -> Finding:
     try:
         import_module("swarm.vector._kernels")
     except ImportError as error:
-        remedy = find_remedy(str(error)) or "install Tapestry's wheel for Windows (docs/guides/windows.md)"
+        remedy = find_remedy(str(error)) or "install Tapestry's wheel for Windows (docs/guides/installing.md)"
         return note("codec", f"its loops run in torch, which takes about twice the processor time ({error})", remedy)
     return good("codec", "its loops are compiled")
 
