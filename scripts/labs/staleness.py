@@ -49,6 +49,10 @@ class Checkout:
                 verdicts.append(self._compare(lab, result))
         return verdicts
 
+    def is_shallow(self) -> bool:
+        """Return whether this clone has only the last part of its history."""
+        return self._git("rev-parse", "--is-shallow-repository").strip() == "true"
+
     def _compare(self, lab: Lab, result: str) -> Verdict:
         try:
             commit = _read_commit(self._root / RESULTS / result)
@@ -79,7 +83,7 @@ class Checkout:
         for ancestor in self._ancestors:
             if ancestor.startswith(commit):
                 return ancestor
-        if self._git("rev-parse", "--is-shallow-repository").strip() == "true":
+        if self.is_shallow():
             raise _NoComparisonError(f"this shallow clone lacks {commit}; run `git fetch --unshallow`")
         raise _NoComparisonError(f"{commit} is not a commit of this history")
 

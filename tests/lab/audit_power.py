@@ -1,4 +1,4 @@
-"""Measures how well spot checks tell honest peers from one that copies an update: `make lab NAME=audits`.
+"""Measures how well spot checks tell honest peers from one that copies an update: `make lab NAME=spot_checks`.
 
 A spot check yields a t statistic for each peer, computed here with the built-in trainer's own steps and passes. Three
 honest peers read Chinese, Russian and German fortunes. A fourth claims Chinese text, and copies the first one's update.

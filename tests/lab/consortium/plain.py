@@ -9,13 +9,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from peft import LoraConfig, get_peft_model
 from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging
 
-from peers.data.masks import mask_prompts, sequence_of
 from peers.data.shards.conversations import fill_sequences
 from peers.training.learning_rate import share_at
 from swarm.charter.manifest import Charter
@@ -76,14 +74,6 @@ def tune_and_score(
         optimizer.zero_grad()
     sizes = {"tokens": steps * batch * training.sequence_length, "batch": batch, "steps": steps}
     return sizes | _scores(model.eval(), tokenizer, held_out)
-
-
-def packed_sequences(name: str, pairs: Sequence[Pair], length: int) -> Iterator[NDArray[np.int64]]:
-    """Yield sequences of whole conversations without end, in the form that Tapestry's trainer takes."""
-    tokenizer = AutoTokenizer.from_pretrained(name)
-    for sequence in _sequences([_example(tokenizer, pair) for pair in pairs], length + 1):
-        conversations = [mask_prompts(ids, np.array(labels) != _IGNORED) for ids, labels in sequence]
-        yield sequence_of(conversations, length)
 
 
 def _load(name: str) -> tuple[Any, Any]:

@@ -130,19 +130,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.packing", description=__doc__)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies all sizes")
-    parser.add_argument("--first", type=int, help="measures only this many rows; the first two are those of speed")
     options = parser.parse_args()
     machine = fingerprint()
     rows: list[dict[str, Any]] = []
-    for case in CASES[: options.first]:
+    for case in CASES:
         rows.append(_measure_case(case, options.scale))
         print(json.dumps(rows[-1]), flush=True)
-    arguments = ""
-    if options.scale != 1:
-        arguments += f" --scale {options.scale}"
-    if options.first:
-        arguments += f" --first {options.first}"
-    command = parser.prog + arguments if arguments else "make lab NAME=packing"
+    command = "make lab NAME=packing" if options.scale == 1 else f"{parser.prog} --scale {options.scale}"
     write_summary(options.out, machine, command, {"tokenizers": metadata.version("tokenizers"), "rows": rows})
     is_slow = any(row["speed"]["encode_batch"]["wall_s"] < MIN_SPEED for row in rows if row["speed"])
     return int(is_slow or any(row["peak_bytes"] >= MAX_BYTES for row in rows))

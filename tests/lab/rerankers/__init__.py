@@ -1,1 +1,1 @@
-"""Three sites tune a reranker alone, together and on pooled data: `make lab NAME=rerankers`."""
+"""Sample data for examples/reranker.py, and that example as a module for its tests."""

@@ -92,7 +92,6 @@ def read_word_senses(usr_share: Path) -> Iterator[Pair]:
 
 _READERS = {"manuals": read_manuals, "computing": read_computing_terms, "senses": read_word_senses}
 _LICENCES = {"manuals": "LicenseRef-man-pages", "computing": "GFDL-1.1-or-later", "senses": "LicenseRef-WordNet-3.0"}
-SITES = tuple(_READERS)
 
 
 def make_groups(pairs: Iterable[Pair]) -> list[list[Pair]]:

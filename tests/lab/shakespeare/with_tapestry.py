@@ -41,7 +41,6 @@ from tests.lab.shakespeare.measuring import (
 from tests.lab.shakespeare.recipes import LOOP_SOURCES, NanoGpt, train
 from tests.lab.shakespeare.task import LENGTH, PEERS, Task, new_model, write_config
 from tests.processes.commands import (
-    COMMAND,
     Peer,
     RunningCommand,
     assert_same_states,
@@ -78,8 +77,6 @@ class BuiltIn(msgspec.Struct, frozen=True):
     after a quarter of the tokens, and another is killed after half of them."""
     options: tuple[str, ...] = ()
     """Further options of `tapestry found`."""
-    command: tuple[str, ...] = COMMAND
-    """The command `tapestry` that founds, serves and joins the run. It may be an earlier release's."""
 
     sources = _SOURCES
     python = sys.executable
@@ -88,7 +85,7 @@ class BuiltIn(msgspec.Struct, frozen=True):
     def run(self) -> Outcome:
         self._found()
         meter = Meter()
-        served = _start_server(self.command)
+        served = _start_server()
         peers = [self._join(name, served) for name in (_NAMES[:-1] if self._has_churn else _NAMES)]
         start_up_cpu_s = _measure_start_up(peers)
         self._train(peers, served)
@@ -127,7 +124,7 @@ class BuiltIn(msgspec.Struct, frozen=True):
         config = write_config(Path("config.json"))
         plan = ("--tokens", self.task.tokens, "--peers", PEERS, "--tflops", _measure_tflops(config))
         arguments = ("found", "run", "--name", "Shakespeare", "--config", config, *plan, *people, *self.options)
-        founding = RunningCommand(*arguments, command=self.command)
+        founding = RunningCommand(*arguments)
         assert founding.end() == 0, founding.output
 
     def _train(self, peers: list[Peer], served: dict[str, Any]) -> None:
@@ -150,7 +147,7 @@ class BuiltIn(msgspec.Struct, frozen=True):
         # The tests' environment declares every machine dedicated, whereas a volunteer's is shared by default.
         environment = {"TAPESTRY_DEDICATED": ""}
         options = ("--threads", 1, "--seed", self.task.seed, "--yes")
-        return Peer(Path(name), *arguments, *options, command=self.command, subcommand="join", environment=environment)
+        return Peer(Path(name), *arguments, *options, subcommand="join", environment=environment)
 
 
 class OwnLoops(msgspec.Struct, frozen=True):
@@ -212,9 +209,9 @@ def _pack(text: bytes) -> None:
     run_tapestry("corpus", "pack", folder, "--out", "packed", "--tokenizer", tokenizer, "--licence", "CC0-1.0")
 
 
-def _start_server(command: Sequence[str] = COMMAND) -> dict[str, Any]:
+def _start_server() -> dict[str, Any]:
     """Start the run's server, and return what it prints: the invite, or the members' invitations."""
-    server = Peer(_SERVER, "--charter", "run/charter.toml", "--json", command=command, subcommand="bootstrap")
+    server = Peer(_SERVER, "--charter", "run/charter.toml", "--json", subcommand="bootstrap")
     return wait_for_bootstrap(server)
 
 

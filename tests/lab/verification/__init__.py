@@ -1,1 +1,1 @@
-"""Measures what verified means and a tolerated fault add to a round: its upload, and its time beside release 0.10."""
+"""Counts what the voters of large runs verify, for `make lab NAME=forgeries`."""

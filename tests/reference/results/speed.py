@@ -6,14 +6,10 @@ The result files are older than the term *memory mode*, for which their keys and
 from statistics import median
 from typing import Any
 
-from benchmarks.report import with_quartiles
 from tests.lab.gpu import predicted
 from tests.lab.sizes.rows import LENGTH, MODELS
 from tests.paths import RESULTS
 from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
-
-_TARGET_SHARE_OF_BARE_LOOP = 0.97
-_MAX_START_RATIO = 1.5
 
 
 def _select_same_run_and_card(estimates: list[Any], reference: Any) -> list[Any]:
@@ -131,85 +127,6 @@ def memory_mode_speeds() -> Rows:
     yield f"A step has {predicted.SEQUENCES} sequences of {LENGTH:,} tokens, and a pass has {predicted.IN_A_PASSAGE}."
 
 
-def _compare_with_float32(name: str) -> Rows:
-    """Yield the loss of each case in float32, and below it the share of that improvement that other modes achieve."""
-    document = read(name)
-    yield (
-        "case",
-        "steps x tokens",
-        "memory mode",
-        "held-out loss",
-        "share of float32's fall",
-        "after the first round",
-        "target",
-    )
-    idle_updates = []
-    for case in document["cases"]:
-        float32, *other_modes = case["rows"]
-        size = f"{case['steps']} x {case['step_tokens']:,}"
-        yield case["name"], size, float32["rung"], f"{case['before']:.3f} to {float32['loss']:.3f}", "", "", ""
-        for row in other_modes:
-            shares = format_percent(row["share"]), format_percent(row["share_after_first_round"])
-            yield "", "", row["rung"], f"{row['loss']:.3f}", *shares, format_verdict(row["share"] >= document["bar"])
-        idle_updates.extend(row["largest_update"] for row in case["rows"] if "largest_update" in row)
-
-    if idle_updates:
-        no_steps = max(update["no_steps"] for update in idle_updates)
-        zero_rate = max(update["zero_rate"] for update in idle_updates)
-        yield f"An update's largest element is {no_steps:g} after no step, and {zero_rate:g} at a rate of zero."
-    yield Source(name)
-
-
-@table("Quality of the memory modes", "Measured")
-def memory_mode_quality() -> Rows:
-    """The modes that save memory should achieve at least 95 % of float32's fall in held-out loss on the same batches. A
-    single trainer on a CPU trains a new Llama of 0.5 million parameters or continues pythia-14m, with one seed and
-    without quantising its updates. Because the first round's gain is the easiest, a second column counts only the fall
-    after it. `plain bf16` is a control without the lean mode's correction, and is expected to miss the target.
-    """
-    return _compare_with_float32("rungs/quality.json")
-
-
-@table("A residual stream in bf16", "Measured")
-def residual_quality() -> Rows:
-    """On NVIDIA cards, compiled passes keep the residual stream in bf16. This table repeats the comparison above for
-    that choice, and adds deep models because rounding errors accumulate over the layers. It runs with one seed on a
-    CPU, which rounds the stream more often than the compiled passes do.
-    """
-    return _compare_with_float32("rungs/residual.json")
-
-
-@table("Overhead of the built-in trainer", "Measured")
-def trainer_overhead() -> Rows:
-    """The built-in trainer takes turns with a bare compiled loop that has the same model, optimizer and gradient
-    clipping. The trainer's time also includes scoring held-out text, checking gradients and handing over updates. Wall
-    time varies widely when the load exceeds the number of cores, so CPU time is the more reliable row.
-    """
-    document = read("train.json")
-    trainer, bare_loop = document["results"]
-
-    yield (
-        "time",
-        "built-in trainer, tokens/s",
-        "bare loop, tokens/s",
-        "share",
-        f"target: {_TARGET_SHARE_OF_BARE_LOOP:.0%}",
-    )
-    for clock, speed_key, key_suffix in (("wall", "tokens_per_s", ""), ("CPU", "tokens_per_cpu_s", "_by_cpu")):
-        yield (
-            clock,
-            f"{trainer[speed_key]:,.0f}",
-            f"{bare_loop[speed_key]:,.0f}",
-            with_quartiles(document[f"shares{key_suffix}"]),
-            format_verdict(document[f"share_of_plain{key_suffix}"] >= _TARGET_SHARE_OF_BARE_LOOP),
-        )
-
-    time_shares = ", ".join(f"{activity} {share:.1%}" for activity, share in document["time"].items())
-    yield f"The trainer's time: {time_shares}."
-    yield f"{document['parameters'] / 1e6:.1f} M parameters, {document['pairs']} pairs of {document['steps']} steps."
-    yield Source("train.json", "OMP_NUM_THREADS=1 tapestry bench train")
-
-
 @table("Making way for a game", "Simulated")
 def game() -> Rows:
     """A real peer trains on a simulated card and driver, until another program asks for half of the card's memory or
@@ -222,118 +139,6 @@ def game() -> Rows:
     for resource in ("memory", "time"):
         timings = run[f"game_wants_{resource}"]
         yield resource, timings["served_s"], timings["counts_again_s"]
-    yield Source(name)
-
-
-@table("The background service", "Measured")
-def service() -> Rows:
-    """A new user installs Tapestry as a service in a minimal Debian container, and the peer must then recover from each
-    disruption by itself. The test uses Debian's Python and a local CPU build of PyTorch, so it does not cover uv's
-    downloads of either.
-    """
-    name = "systems/service.json"
-    seconds_by_disruption = read(name)["seconds_to_two_counted_rounds_after"]
-    yield "after", "seconds until two rounds have counted"
-    yield from seconds_by_disruption.items()
-    yield Source(name)
-
-
-@table("Two commands on two hosts", "Measured")
-def two_commands() -> Rows:
-    """The README's `start` and `join` run from the installed package on two emulated hosts, with a CPU core and a link
-    of 20 Mbit/s each. The second host is behind NAT. The model was downloaded beforehand, and the text is Python's
-    documentation. The lines are counted at 80 columns, and include the live display.
-    """
-    name = "systems/start.json"
-    run = read(name)["run"]
-    lines = run["lines_before_first_round"]
-    yield "figure", "result"
-    yield "model and text", f"{run['model']}, {run['text_bytes'] / 1000:.0f} kB"
-    yield "answers typed", run["answers"]
-    yield "lines at the first round", f"{lines['start']} of `start`, {lines['join']} of `join`"
-    yield "seconds to the invite, and to the end", f"{run['seconds_to_invite']} and {run['seconds']}"
-    yield "rounds with updates of both", f"{run['rounds_with_both']} of {run['rounds']}"
-    yield "final models", "equal" if run["models_are_equal"] else "different"
-    yield "loss on other modules' documentation", f"{run['loss_before']:.3f} before, {run['loss_after']:.3f} after"
-    yield Source(name)
-
-
-@table("From `join` to the first step", "Measured")
-def first_step() -> Rows:
-    """A volunteer with default settings joins a server on loopback, in turns with a bare script that loads the same
-    model from the disk and makes one step on a batch of the same size. The target is at most 1.5 times the script's
-    time. The seconds are medians, with their ranges. On the busy machine, another program computes on each core.
-
-    The first step is not the end of the start: the trainer then scores the Shared Base, which the script does not, so
-    the table also has the second step. After 15 seconds the trainer has a low priority, and then gets little of a busy
-    machine. The script computes on both cores. The volunteer allocates its memory on both, and computes on one.
-
-    Both spend seconds on fresh pages of memory, whose cost on this virtual machine varies severalfold between starts.
-    """
-    names = ("systems/first-step.json", "systems/first-step-busy.json", "systems/first-step-135m.json")
-    starts = {
-        "new": "empty state folder",
-        "again": "second start",
-        "cached": "model in the cache",
-        "adopted": "`--adopt FOLDER`",
-    }
-
-    def format_seconds(row: Any) -> str:
-        least_s, most_s = row["spread"]["first_step_s"]
-        return f"{row['first_step_s']:.1f} ({least_s:.1f} to {most_s:.1f})"
-
-    yield "model", "machine", "start", "bare script, s", "first step, s", "ratio", "target", "second step, s"
-    for result in map(read, names):
-        bare = result["rows"].pop("bare")
-        for start, row in result["rows"].items():
-            yield (
-                result["model"].split("/")[-1],
-                "busy" if result["busy"] else "quiet",
-                starts[start],
-                format_seconds(bare),
-                format_seconds(row),
-                f"{row['ratio']:.2f}",
-                format_verdict(row["ratio"] <= _MAX_START_RATIO),
-                f"{row['second_step_s']:.1f}" if "second_step_s" in row else "",
-            )
-    yield from map(Source, names)
-
-
-@table("How soon the screens are true", "Measured")
-def screens() -> Rows:
-    """Four peers train a tiny model in rounds of three seconds. The table has the seconds until each screen shows the
-    true counts, or in the last row, says that the run has stalled.
-    """
-    name = "systems/counts.json"
-    situations = read(name)["seconds_until_true"]
-    columns = ("join", "status", "watch", "dashboard", "page")
-    yield "after", *(f"`{column}`" for column in columns)
-    for situation in ("one killed, one paused", "no peer left"):
-        seconds = {screen: "never" if value is None else value for screen, value in situations[situation].items()}
-        yield situation, *(seconds.get(column, "") for column in columns)
-    yield Source(name)
-
-
-@table("A fresh installation", "Measured")
-def installation() -> Rows:
-    """The README's install line gives users the newest libraries that Tapestry allows. This test installs that way from
-    a local git URL, runs the README's consortium example at its printed size, and then runs the training tests.
-    """
-    name = "systems/install.json"
-    document = read(name)
-    run = document["run"]
-    tests = document["tests"]
-    versions = document["versions"]
-    failed = tests["failures"] + tests["errors"]
-    passed = tests["tests"] - tests["skipped"] - failed
-
-    yield "figure", "result"
-    yield "libraries", ", ".join(f"{library} {version}" for library, version in versions.items())
-    yield "rounds of the example", f"{run['rounds']} in {run['seconds'] / 60:.0f} min, with {run['forks']} forks"
-    yield "held-out loss", f"{run['loss_before']:.3f} before, {run['loss_after']:.3f} after"
-    yield "training tests", f"{passed} passed, {failed} failed, {tests['skipped']} skipped"
-    if "--torch-backend" not in document["install_line"]:
-        yield "PyTorch's index could not be reached, so `--torch-backend auto` was left out and torch came from PyPI."
     yield Source(name)
 
 

@@ -4,6 +4,9 @@ To add a table, decorate a generator with `@table` in the module of its subject.
 any notes as strings, and a `Source` for each result file. The first paragraph of its docstring introduces the table,
 and further paragraphs follow the table. Tables appear in the order of their functions.
 
+A table belongs here if it helps a user to decide something. It gives figures, including the unfavourable ones, and
+leaves out our own targets and earlier releases.
+
 *Result files* are the JSON files that benchmarks have written to benchmarks/results. In them, a `bar` is a target that
 a figure should meet, and `like` names the open model whose shape was used.
 """
@@ -40,10 +43,6 @@ def format_verdict(is_met: bool) -> str:
 
 def format_percent(share: float, decimals: int = 1) -> str:
     return f"{100 * share:.{decimals}f} %"
-
-
-def format_gb(size_bytes: float, decimals: int = 1) -> str:
-    return f"{size_bytes / 1e9:.{decimals}f} GB"
 
 
 @dataclass(frozen=True)

@@ -7,10 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import typer
 
 from benchmarks.cli import app
+from scripts.labs.staleness import Checkout, State
 from scripts.labs.table import read_labs
+from tests.needs import needs_program
 from tests.paths import RESULTS, ROOT
 
 LABS = read_labs(ROOT)
@@ -71,8 +74,23 @@ def test_results_exist_and_each_has_one_lab() -> None:
     assert len(declared) == len(stored)
 
 
+@needs_program("git", package="git")
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this copy has no git history")
+def test_every_result_names_a_commit_of_this_history() -> None:
+    checkout = Checkout(ROOT)
+    if checkout.is_shallow():
+        pytest.skip("a shallow clone lacks the commits")
+
+    verdicts = [verdict for lab in LABS.values() for verdict in checkout.judge(lab)]
+
+    assert verdicts
+    assert [verdict for verdict in verdicts if verdict.state == State.UNKNOWN] == [], "run their labs again"
+
+
 def test_commands_write_where_their_labs_results_are_expected() -> None:
     for lab in LABS.values():
+        if not lab.results:
+            continue  # a check's figures stay in its own folder
         outputs = re.findall(r"\$OUT/?(\S*)", " ".join(lab.commands))
         for result in fnmatch.filter(lab.results, "*.json"):  # plots go beside them
             assert any(Path(result).is_relative_to(output) for output in outputs), result

@@ -1,4 +1,4 @@
-"""Tests the splits, metrics and intervals on which the three-site reranker study rests."""
+"""Tests examples/reranker.py: the splits of its sample data, its metric, and how it reads queries."""
 
 from collections import Counter
 from itertools import combinations
@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.lab.rerankers.comparison import paired_difference, summarise
-from tests.lab.rerankers.sites import CANDIDATES, SITES, Pair, make_splits
+from tests.lab.rerankers.sites import CANDIDATES, Pair, make_splits
 
 PAIRS = [Pair(f"topic {number % 7}", f"query {number}", f"passage {number}") for number in range(900)]
 
@@ -34,23 +33,6 @@ def test_every_passage_of_a_group_is_wrong_for_all_its_other_queries() -> None:
     negatives = Counter(passage for row in group for passage in row["negatives"])
 
     assert negatives == {row["positive"]: CANDIDATES - 1 for row in group}
-
-
-def test_an_interval_depends_only_on_the_paired_differences() -> None:
-    result = paired_difference([12, 502, 5, 92], [10, 500, 3, 90])
-
-    assert result == {"difference": 2, "margin": 0}
-
-
-def test_each_site_is_compared_with_its_own_local_model() -> None:
-    scores = {model: {site: {"mrr": [0.5] * 4} for site in SITES} for model in ("pretrained", "shared", "pooled")}
-    for owner in SITES:
-        for kind in ("local", "shared with local head"):
-            scores[f"{kind} ({owner})"] = {site: {"mrr": [float(site == owner)] * 4} for site in SITES}
-
-    local_against_pretrained = summarise(scores, "mrr")["comparisons"][0]
-
-    assert local_against_pretrained["sites"]["all"] == {"difference": 0.5, "margin": 0}
 
 
 def test_ties_and_nan_count_against_the_relevant_passage() -> None:

@@ -1,1 +1,0 @@
-"""Compares outer momentum on request with the plain mean, for many kinds of training loops."""

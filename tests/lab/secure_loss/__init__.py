@@ -1,1 +1,0 @@
-"""The held-out loss under secure sums in one byte: `make lab NAME=secure_loss`."""
