@@ -35,7 +35,7 @@ def test_finished_consortium_retrains_and_replaces_its_final_model(cleanup: Exit
 
     # Nothing runs, so the command says what to start.
     values = madrid.placeholders | {"parliament debates": "manuals"}
-    withdraw_line = from_manual("guides/data.md", "tapestry run withdraw", values)
+    withdraw_line = from_manual("guides/audit.md", "tapestry run withdraw", values)
     refusal = madrid.machine.run(withdraw_line, exit_code=1)
     machines["server"].start(server.line.partition(" --listen")[0]).read(r"has finished with round")
     staying = madrid.machine.start(refusal.read(r"keeps the clean base: (.*)"))

@@ -24,8 +24,8 @@ The file `policy.toml` in a data folder labels each data set and states what it 
 [The guide to data](../guides/data.md) shows how to write one. When a peer refuses a policy or a use of the data, its
 message ends in a [reason code](events.md#reason-codes)."""
 _RECIPE_INTRODUCTION = """\
-A recipe is a TOML file that lists the stages of [a build](../guides/builds.md) in order, and the checks that their
-results must pass. Each stage's `data` names data sets of your [policy](policy.md)."""
+A recipe is a TOML file that lists the stages of [a build](../guides/export.md#write-your-own-recipe) in order, and
+the checks that their results must pass. Each stage's `data` names data sets of your [policy](policy.md)."""
 
 
 def list_structs(field_type: types.Type) -> list[types.StructType]:

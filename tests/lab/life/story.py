@@ -166,7 +166,7 @@ class Life:
         madrid = self.members["madrid"]
         # `join` has named the data set for later files after the data folder, and the letters are all that it has.
         values = madrid.placeholders | {"parliament debates": DATA_FOLDER}
-        withdrawn = madrid.machine.run(from_manual("guides/data.md", "tapestry run withdraw", values))
+        withdrawn = madrid.machine.run(from_manual("guides/audit.md", "tapestry run withdraw", values))
         self._sign_as_others(madrid, withdrawn)
 
         for member in self.members.values():
