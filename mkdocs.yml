@@ -39,33 +39,31 @@ nav:
       - start/consortium.md
       - start/cluster.md
       - start/own-loop.md
-  - Guides:
+      - start/researcher.md
+  - Machines:
       - guides/installing.md
-      - guides/windows.md
       - guides/hardware.md
-      - guides/data.md
-      - guides/documents.md
-      - guides/corpora.md
-      - guides/models.md
-      - guides/gradients.md
-      - guides/frameworks.md
-      - guides/rerankers.md
-      - guides/plugins.md
-      - guides/steering.md
-      - guides/members.md
-      - guides/scores.md
-      - guides/scoreboard.md
-      - guides/audit.md
       - guides/networks.md
       - guides/clusters.md
+  - Data:
+      - guides/data.md
+      - guides/documents.md
+      - guides/audit.md
+  - Runs:
+      - guides/models.md
+      - guides/steering.md
+      - guides/members.md
       - guides/operating.md
+      - guides/scores.md
       - guides/export.md
-      - guides/builds.md
+  - Your own code:
+      - guides/frameworks.md
+      - guides/plugins.md
   - Explanations:
       - explanations/protocol.md
       - explanations/threat-model.md
+      - explanations/alternatives.md
       - explanations/results.md
-      - explanations/decisions.md
       - explanations/architecture.md
   - Reference:
       - reference/commands.md
@@ -80,11 +78,8 @@ nav:
           - Faults: reference/results/faults.md
           - Hardware: reference/results/hardware.md
           - Adapters: reference/results/adapters.md
-          - Rerankers: reference/results/rerankers.md
-          - Scores: reference/results/scores.md
           - Clusters: reference/results/clusters.md
           - Data: reference/results/data.md
-      - special-cases.md
       - glossary.md
   - Project:
       - project/CHANGELOG.md

@@ -1,15 +1,29 @@
-"""Sites tune one LoRA adapter of a reranker together, and each keeps a head of its own.
+r"""Sites tune one LoRA adapter of a reranker together, and each keeps a head of its own.
 
-The founder writes the tensors to share, and gives the file to `tapestry found --adopt`:
+Each site needs the same revision of the pretrained model, because the run does not check the frozen weights. Its folder
+has train.jsonl and validation.jsonl, whose rows look like {"query": "...", "positive": "...", "negatives": ["..."]}.
+Its policy gives both files `field = "positive"` and the use `shared-base`, although only the first is trained on. For a
+trial on Debian, these commands download the model and write the folders of three sites:
+
+    hf download cross-encoder/ms-marco-MiniLM-L6-v2 --local-dir minilm \
+        config.json model.safetensors tokenizer.json tokenizer_config.json
+    python -m tests.lab.rerankers.sites data
+
+`found --lora` takes only causal language models, so the founder adopts a file with the tensors to share:
 
     python examples/reranker.py init adapter.safetensors --model minilm
+    tapestry found run --name rerankers --secure --adopt adapter.safetensors \
+        --member manuals=DE --member computing=DE --member senses=DE \
+        --rounds 6 --inner-steps 10 --batch-size 8 --inner-lr 0.001 --wait
+    tapestry bootstrap --charter run/charter.toml
 
 Each site then starts the loop as the trainer of its peer:
 
-    tapestry join INVITATION --data site --trainer "python examples/reranker.py train site --model minilm"
+    tapestry join INVITATION --data data/manuals --state manuals --max-rounds 6 \
+        --trainer "python examples/reranker.py train data/manuals --model minilm"
 
-`minilm` is a folder with cross-encoder/ms-marco-MiniLM-L6-v2. `site` has train.jsonl and validation.jsonl, whose rows
-look like {"query": "...", "positive": "...", "negatives": ["...", "..."]}. See docs/guides/rerankers.md.
+At the end, `manuals/local-model` holds the shared adapter and the site's head, for `PeftModel.from_pretrained`. To
+share the head too, give `--share-head` to `init` and to every `train`. The result is then in `manuals/shared-base`.
 
 Shapes: Q queries, C candidates of a query, of which the first is the relevant one.
 """

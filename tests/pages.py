@@ -14,6 +14,7 @@ RUN_BY = {
     "consortium.md": "tests/processes/test_tutorial.py",
     "cluster.md": "tests/processes/test_cluster.py",
     "own-loop.md": "tests/processes/test_library.py",
+    "researcher.md": "tests/processes/test_researcher.py",
 }
 """The test that runs each getting-started page. It fails unless it has run all of the page's `runnable_commands`."""
 COVERED_ELSEWHERE = {

@@ -164,7 +164,7 @@ def _require_lone_process() -> None:
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         raise UsageError(
             "swarm.start is for a script with one process: host the run with `tapestry found --adopt` and "
-            "`tapestry bootstrap`, and call swarm.join on the ranks (docs/start/own-loop.md)"
+            "`tapestry bootstrap`, and call swarm.join on the ranks (docs/guides/frameworks.md)"
         )
 
 

@@ -1,6 +1,8 @@
 """Takes a checksum of a loop's first batches, by which nodes notice peers that all train on the same sequence of them.
 
 Many scripts fix their seed. Comparing updates would not reveal that, because peers start at different times.
+There is no checksum if the model is compiled after `run.wrap`, and none is shared under secure aggregation or
+differential privacy, or in a run with several regions.
 """
 
 import hashlib

@@ -6,6 +6,8 @@ between two forward passes may be a loaded checkpoint.
 
 All weights are compared with the Shared Base before the first pass. Later passes compare only a sample of each tensor,
 because a loop may make thousands of them before its first step.
+
+A layer that initialises itself should see a batch before the run is founded, or every newcomer resets it.
 """
 
 from collections.abc import Iterator

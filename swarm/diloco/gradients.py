@@ -5,6 +5,8 @@ the Shared Base stays bit-identical. If the run's optimizer is *declared*, that 
 optimizer had when the gradients were collected (`declaration.py`), and the update of a buffer is its change. Otherwise
 the charter fixes the optimizer.
 
+Each peer's `GradScaler` has its own scale. After an overflow, that peer sends its next batch while the others wait.
+
 Shapes: N elements of the model, n of one tensor.
 """
 

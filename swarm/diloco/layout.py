@@ -9,7 +9,8 @@ shapes and dtypes of the file's tensors reach every peer together with the model
 
 The quantiser gives each block of neighbouring values one scale, so they should be of similar size. The square root of a
 variance has the same unit as the mean beside it. Its square is also never negative, whatever the outer step and the
-rounding do to it.
+rounding do to it. Statistics are recognised by the names `running_mean` and `running_var`, so a variance with another
+name can become negative. Averaged variances ignore the differences between the peers' means.
 """
 
 import math

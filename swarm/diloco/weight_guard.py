@@ -6,7 +6,8 @@ alone proves nothing, and comparing all weights in every step would be slow. Two
     a load   `load_state_dict` was called on a part of the model, and the weights differ at the next step
     a jump   between two steps, most of a small sample of weights moved, and further than recent steps move them
 
-The second sign finds checkpoints that are copied into the parameters directly.
+The second sign finds checkpoints that are copied into the parameters directly. A loop that updates a frozen target
+network inside its model must use `copy_`, because `load_state_dict` would count as a load.
 """
 
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,7 @@
 """`make lab NAME=install`: installs Tapestry with the README's line, and checks the versions that users get that way.
 
 uv ignores `constraints.txt`, so it chooses the newest releases that `pyproject.toml` allows. The lab installs the
-committed code from a clone, runs the README's consortium example with that installation, and then runs the
+committed code from a clone, runs the consortium tutorial's commands with that installation, and then runs the
 training tests in it. It needs Python 3.11, about 8 GB of disk and 8 GB of memory. Exit code 1 if a bar is missed.
 """
 
@@ -23,7 +23,7 @@ from xml.etree import ElementTree
 from benchmarks.harness import fingerprint, print_progress, to_json
 from benchmarks.python_reference import reference_pages
 from swarm import events
-from tests.pages import commands_on_page
+from tests.pages import START_PAGES, commands_on_page
 from tests.paths import ROOT
 from tests.processes.commands import ENVIRONMENT, Peer, digests_by_round, wait_for, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
@@ -31,7 +31,7 @@ from tests.processes.conftest import LOOPBACK
 README = ROOT / "README.md"
 MEMBERS = {"berlin": "DE", "paris": "FR", "madrid": "ES"}
 ROUNDS = 8
-"""As in the README's `found` line."""
+"""As in the tutorial's `found` line."""
 REPORTED_LIBRARIES = ("torch", "transformers", "peft", "bitsandbytes", "huggingface-hub", "hivemind", "numpy")
 TRAINING_TESTS = ("tests/unit/diloco", "tests/unit/peers/models", "tests/unit/peers/training")
 _PACKAGES = ("swarm", "peers", "bootstrap", "benchmarks")
@@ -55,6 +55,11 @@ uses = ["shared-base"]
 def readme_line(beginning: str) -> str:
     """Return the README's first command that begins with these words."""
     return next(line for line in commands_on_page(README) if line.startswith(beginning))
+
+
+def tutorial_line(beginning: str) -> str:
+    """Return the consortium tutorial's first command that begins with these words."""
+    return next(line for line in commands_on_page(START_PAGES / "consortium.md") if line.startswith(beginning))
 
 
 class Installation:
@@ -118,10 +123,10 @@ def write_texts() -> None:
 
 
 def run_consortium(installation: Installation) -> dict[str, Any]:
-    """Run the README's consortium example in the current folder, at its printed size."""
+    """Train the consortium tutorial's run in the current folder, at its printed size."""
     began_s = time.monotonic()
     write_texts()
-    installation.run(readme_line("tapestry found manuals"))
+    installation.run(tutorial_line("tapestry found manuals"))
     with ExitStack() as stack:
 
         def start(state: str, line: str, *more: object) -> Peer:
@@ -131,14 +136,14 @@ def run_consortium(installation: Installation) -> dict[str, Any]:
             stack.callback(process.kill)
             return process
 
-        server = start("server", readme_line("tapestry bootstrap --charter manuals"), "--state", "server", "--json")
+        server = start("server", tutorial_line("tapestry bootstrap"), "--state", "server", "--json")
         peers: list[Peer] = []
         for member, invitation in wait_for_bootstrap(server)["invitations"].items():
-            line = readme_line("tapestry join INVITATION").replace("berlin", member).replace("INVITATION", invitation)
-            peers.append(start(member, line, "--yes", "--max-rounds", ROUNDS))
+            line = tutorial_line("tapestry join").replace("berlin", member).replace("INVITATION", invitation)
+            peers.append(start(member, line, "--yes"))
         wait_until_ended(peers)
 
-    audit = installation.run(readme_line("tapestry audit verify"))
+    audit = installation.run(tutorial_line("tapestry audit verify"))
     exported = installation.run("tapestry export berlin --out model")
     scores = installation.run("tapestry eval berlin --text held-out.txt --max-tokens 4096")
     digests = digests_by_round(*peers)

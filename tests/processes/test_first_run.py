@@ -26,11 +26,11 @@ from tests.processes.page_reader import PageReader
 from tests.processes.slow_steps import SlowSteps
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
-MODEL_ON_PAGE = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MODEL_ON_PAGE = "EleutherAI/pythia-14m"
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("real_model", [None, pytest.param("EleutherAI/pythia-14m", marks=LAB)], ids=["tiny", "real"])
+@pytest.mark.parametrize("real_model", [None, pytest.param(MODEL_ON_PAGE, marks=LAB)], ids=["tiny", "real"])
 def test_a_founder_and_a_volunteer_improve_a_model(
     slow_steps: SlowSteps, tmp_path: Path, real_model: str | None
 ) -> None:

@@ -1,13 +1,14 @@
 """Runs the commands of docs/start/consortium.md on one machine, with the helpers in tests/lab/consortium.
 
-The page has six steps:
+The page has five steps:
 
 1. It writes labelled conversations for berlin (in German), paris and madrid to text/.
 2. `tapestry found --secure` drafts the charter of an adapter run, and `tapestry bootstrap` prints the invitations.
 3. Each member runs `tapestry join INVITATION`, compares the charter's fingerprint, signs and trains.
 4. Berlin runs `tapestry export`, `eval`, `sample` with a German question, and `audit verify`.
 5. Berlin builds a model of its own with `tapestry build auto`.
-6. The members admit rome as a fourth member, which later leaves again.
+
+The tests then admit rome as a fourth member, which later leaves again.
 """
 
 import re

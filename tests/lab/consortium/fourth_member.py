@@ -1,4 +1,4 @@
-"""The tutorial's last part, in terminals of one machine: a fourth member is invited, counts in a round, and leaves."""
+"""Continues the tutorial's run on one machine: a fourth member is invited, counts in a round, and leaves."""
 
 import json
 import shutil
@@ -17,6 +17,7 @@ from tests.processes.person import Person
 
 REAL_ROUND_S = 1800.0
 """Four trainers of the real model may share two cores."""
+_FOUNDERS = ("berlin", "paris", "madrid")
 
 
 class Terminals:
@@ -39,28 +40,31 @@ class Terminals:
 
 
 def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float = LIMIT_S) -> dict[str, Any]:
-    """Type the tutorial's last commands, check each outcome, and return the rounds in which they took effect."""
+    """Type the members' commands, check each outcome, and return the rounds in which they took effect."""
     start = terminals.start
     people = terminals.people
 
-    def run(argv: list[str], *more: str) -> dict[str, Any]:
-        return run_json(*(invite if word == "INVITE" else word for word in argv), *more)
+    def join(member: str) -> Peer:
+        argv = ["join", "INVITATION", "--data", f"text/{member}", "--state", member, "--threads", "1"]
+        return tutorial.join(start, argv)
 
-    first, second, third, invites, joins, *signs, leaves = tutorial.fourth_member
-    peers = [tutorial.join(start, argv) for argv in (first, second, third)]
+    def run(command: str, member: str, *more: str) -> dict[str, Any]:
+        return run_json("run", command, invite, "--identity", f"{member}-member.key", *more)
+
+    peers = [join(member) for member in _FOUNDERS]
     invite = people["berlin"].wait_for_match(r"the run's invite.*: (\w+)\s")
-    tutorial.invitations["rome"] = run(invites)["invitation"]
-    rome = tutorial.join(start, joins)
+    tutorial.invitations["rome"] = run("invite", "berlin", "rome=IT")["invitation"]
+    rome = join("rome")
     key = people["rome"].wait_for_match(r"key fingerprint.*: ([0-9a-f-]{49})")
     assert 'residency = "IT"' in Path("text/rome/policy.toml").read_text()
     (proposal,) = {
         people[peer.state.name].wait_for_match(rf"proposal (\w+): .*rome with key fingerprint {key}") for peer in peers
     }
-    assert [run(argv, "--proposal", proposal)["in_force"] for argv in signs] == [False, False, True]
+    assert [run("sign", member, "--proposal", proposal)["in_force"] for member in _FOUNDERS] == [False, False, True]
     counted = peers[0].wait_for(events.RoundCommitted, lambda event: len(event.trained) == 4, round_s)
     assert rome.id in counted.trained
     assert counted.crossed == "masked"
-    assert run(leaves)["members"] == 3
+    assert run("leave", "rome")["members"] == 3
     rome.wait_for(events.NodeStopped, limit_s=round_s)
     for peer in peers:
         peer.wait_for(

@@ -23,7 +23,7 @@ Start = Callable[[str, str, Sequence[str]], Peer]
 
 
 class Tutorial:
-    """The page's lines in five parts. `changed` gives options other values, such as another model to `--adopt`."""
+    """The page's lines in four parts. `changed` gives options other values, such as another model to `--adopt`."""
 
     def __init__(self, changed: Mapping[str, object]) -> None:
         text = "\n".join(runnable_commands(PAGE))
@@ -38,12 +38,10 @@ class Tutorial:
         node = line_of("bootstrap")
         export = line_of("export")
         audit = line_of("audit")
-        build = line_of("build")
         self._before = lines[:node]
         self._training = lines[node:export]
         self._after = lines[export : audit + 1]
-        self.fourth_member = [shlex.split(line)[1:] for line in lines[build + 1 :]]
-        self._build = lines[build]
+        (self._build,) = lines[audit + 1 :]
         self.invitations: dict[str, str] = {}
 
     @property

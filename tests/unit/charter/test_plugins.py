@@ -213,9 +213,9 @@ def test_a_malformed_message_is_the_senders_fault(data: bytes) -> None:
         SignCodec().decode(data, 128)
 
 
-def test_the_guides_trial_learns(monkeypatch: pytest.MonkeyPatch) -> None:
-    guide = (ROOT / "docs/guides/plugins.md").read_text(encoding="utf-8")
-    (script,) = re.findall(r"```python\n(.*?)```", guide, flags=re.DOTALL)
+def test_the_tutorials_trial_learns(monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (ROOT / "docs/start/researcher.md").read_text(encoding="utf-8")
+    (script,) = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
     monkeypatch.syspath_prepend(ROOT / "examples")
     torch.manual_seed(0)
     variables: dict = {}

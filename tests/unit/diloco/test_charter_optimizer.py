@@ -1,4 +1,4 @@
-"""A user's own loop can use the inner optimizer that the run's charter names, as in docs/start/own-loop.md.
+"""A user's own loop can use the inner optimizer that the run's charter names, as in docs/guides/frameworks.md.
 
 Here that is Muon, which trains the hidden matrices itself, and leaves the embedding and the output layer to AdamW.
 """
