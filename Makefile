@@ -31,7 +31,8 @@ $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
 	@test -x $(BIN)/python -a -x $(BIN)/pip || $(PYTHON) -m venv $(VENV) || { echo "venv is missing: apt-get install python3-venv"; exit 1; }
 	@echo "setting up $(VENV) (a few minutes, once)"
 	@rm -f swarm/vector/_*.so
-	$(PIP) setuptools torch==2.13.0
+	$(PIP) setuptools
+	@$(BIN)/python -m scripts.install_torch
 	$(COMPILE) & $(PIP) --no-build-isolation --editable '.[dev]' && wait
 	@$(COMPILE) -j 0 || true
 	@touch $@

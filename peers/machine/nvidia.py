@@ -86,12 +86,11 @@ def remedy(driver: Driver, installed: str | None) -> str:
         installed: the CUDA version of the installed torch; None for a build without CUDA.
     """
     cards = _visible_cards(driver)
-    usable = [card for card in cards if any(has_code(cuda, card) for cuda in COMPILED_FOR)]
+    usable = _usable_cards(driver)
     if cards and not usable:
         hint = ": take the torch of NVIDIA's JetPack" if cards[0].capability in _JETSONS else ""
         return f"no build of torch {torch_builds.TORCH} has code for {cards[0]}{hint}"
 
-    usable.sort(key=lambda card: -(card.capability or 0))
     cuda, needs_new_driver = _choose_build(usable, driver.series, installed)
     supported = [card for card in usable if has_code(cuda, card)]
 
@@ -105,7 +104,7 @@ def remedy(driver: Driver, installed: str | None) -> str:
         steps.append("let `tapestry doctor` name the build of torch")
     elif cuda != installed:
         for_cards = f" for {', '.join(dict.fromkeys(map(str, supported)))}" if supported else ""
-        command = torch_builds.command(f"cu{cuda.replace('.', '')}")
+        command = torch_builds.command(torch_builds.cuda_build(cuda))
         steps.append(f"install the CUDA build of torch{for_cards} with `{command}`")
 
     unsupported = [card for card in cards if card not in supported]
@@ -116,6 +115,18 @@ def remedy(driver: Driver, installed: str | None) -> str:
         )
         steps.append(f"hide {unsupported[0]}, for which that build has no code, with `{setting}`")
     return "; then ".join(steps)
+
+
+def best_cuda(driver: Driver) -> str:
+    """Return the CUDA version of the build that a new installation should take."""
+    cuda, _ = _choose_build(_usable_cards(driver), driver.series, installed=None)
+    return cuda
+
+
+def _usable_cards(driver: Driver) -> list[Card]:
+    """Return the visible cards for which some build has code, with the newest first."""
+    usable = [card for card in _visible_cards(driver) if any(has_code(cuda, card) for cuda in COMPILED_FOR)]
+    return sorted(usable, key=lambda card: -(card.capability or 0))
 
 
 def _visible_cards(driver: Driver) -> Sequence[Card]:

@@ -33,10 +33,20 @@ def installed() -> dict[str, str]:
     return {names[variable]: version for variable, version in assignments}
 
 
+def cuda_build(cuda: str) -> str:
+    """Return the name of the build for a CUDA version, such as "cu126" for "12.6"."""
+    return f"cu{cuda.replace('.', '')}"
+
+
+def index_url(build: str) -> str:
+    """Return the address of PyTorch's package index for a build."""
+    return f"{_INDEX}/{build}"
+
+
 def command(build: str) -> str:
     """Return the shell command that replaces the torch in this Python's environment with the given build."""
     # Without the build in the version, pip would be satisfied by any installed build.
-    install = f"{pip_command('install')} torch=={TORCH}+{build} --index-url {_INDEX}/{build}"
+    install = f"{pip_command('install')} torch=={TORCH}+{build} --index-url {index_url(build)}"
 
     # This build's libraries may remain from an earlier installation, with their files overwritten. Pip would consider
     # them intact and not restore them, so they are removed first.
