@@ -91,7 +91,8 @@ def trainer_config(
     resources = measure_resources(options.folder, device, memory_limit_bytes(options.memory_gb))
     threads = options.threads
     if not threads:
-        threads = spare_cores() if options.is_shared and device.kind == "cpu" else 1
+        has_built_in_trainer = not (command or options.no_trainer or options.cluster)
+        threads = spare_cores() if has_built_in_trainer and device.kind == "cpu" else 1
     resolved = replace(options, seed=own_seed(options.seed, peer_id), devices=sandbox.ranks, threads=threads)
     dp = None if text is None else text.dp  # the settings of differential privacy
     setup = TrainerSetup(

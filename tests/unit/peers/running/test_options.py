@@ -163,9 +163,9 @@ def test_policy_changed_while_the_peer_waits_takes_effect(
 
 @pytest.mark.parametrize(
     ("options", "is_shared", "threads"),
-    [("", False, 1), ("--machine shared", True, 5), ("--machine shared --threads 1", True, 1)],
+    [("", False, 5), ("--machine shared", True, 5), ("--machine shared --threads 1", True, 1)],
 )
-def test_only_a_shared_machine_takes_more_threads_by_itself(
+def test_the_built_in_trainer_takes_the_spare_cores_of_any_cpu(
     machine: MembersMachine, monkeypatch: pytest.MonkeyPatch, options: str, is_shared: bool, threads: int
 ) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "5")  # this stands for the spare cores
