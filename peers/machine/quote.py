@@ -24,7 +24,7 @@ from swarm.storage.write_budget import DAY_S
 _DAYS_PER_MONTH = 30
 _FINAL_COPIES = 3
 """At the end, a peer writes the model as a checkpoint, as its trainer's export, and as the final model."""
-_OFFLINE_REST_BYTES = 1e9
+OFFLINE_REST_BYTES = 1e9
 """The most traffic of a month in which a shared PC only asks whether its run still rests."""
 _ONLINE_REST_BYTES = 11e9
 """The traffic of a month in which a peer rests online. `make lab NAME=quote` measures its rate."""
@@ -128,7 +128,7 @@ def quote_costs(
     # After a stop of more than a few rounds, a peer downloads the state again.
     max_stops = math.ceil(days / share_of_day)
     busiest_day = _as_voter(peer).daily(round_s)
-    rest_bytes = _OFFLINE_REST_BYTES if rests_offline else _ONLINE_REST_BYTES
+    rest_bytes = OFFLINE_REST_BYTES if rests_offline else _ONLINE_REST_BYTES
     max_traffic_bytes = (
         download_bytes
         + days * max(day.traffic_bytes, busiest_day.traffic_bytes)

@@ -14,9 +14,15 @@ from peers.running.checks import parse_trainer_command
 
 GAME = "resting for a game"
 
-if __name__ == "__main__":
+
+def imitate_games() -> None:
+    """Make the peer in this process see a game for as long as the file in GAME_FILE exists."""
     game_file = Path(os.environ["GAME_FILE"])
     Contention.reason = property(lambda _: GAME if game_file.exists() else "")
+
+
+if __name__ == "__main__":
+    imitate_games()
     configs.parse_trainer_command = lambda _: parse_trainer_command(os.environ["STAND_IN"] or None)
     offline_rest.ONLINE_REST_S = 0.5
     offline_rest.ASK_ABOUT_REST_EVERY_S = 1.0

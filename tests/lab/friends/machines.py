@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -39,8 +40,8 @@ class Machines:
         self.server = self._start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
         self.invite: str = wait_for_bootstrap(self.server)["invite"]
 
-    def join(self, name: str) -> Peer:
-        return self._start(name, "join", self.invite)
+    def join(self, name: str, *options: object, program: Sequence[str] = COMMAND) -> Peer:
+        return self._start(name, "join", self.invite, *options, program=program)
 
     def export(self, out: str, *more: object) -> dict[str, Any]:
         """The founder takes the model home."""
@@ -53,8 +54,8 @@ class Machines:
         assert running.end() == 0, running.stderr
         return json.loads(running.stdout)
 
-    def _start(self, name: str, command: str, *argv: object) -> Peer:
-        peer = Peer(Path(name).absolute(), *argv, subcommand=command, command=(*self._on(name), *COMMAND))
+    def _start(self, name: str, command: str, *argv: object, program: Sequence[str] = COMMAND) -> Peer:
+        peer = Peer(Path(name).absolute(), *argv, subcommand=command, command=(*self._on(name), *program))
         screen = Path(f"screen-{len(self.started)}-{name}.txt")
         self._stack.callback(lambda: screen.write_text(peer.stdout + peer.stderr))
         self._stack.callback(peer.kill)
