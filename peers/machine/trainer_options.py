@@ -39,9 +39,7 @@ class TrainerOptions(MachineOptions):
     split: Annotated[Split, _option(help="whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
     inner_state: Annotated[States, _option(help="Precision of AdamW's state in float32 mode.")] = "full"
     frozen: Annotated[Frozen, _option(help="The frozen weights of an adapter run; auto: bf16 if that fits.")] = "auto"
-    threads: Annotated[int | None, _option(help="CPU threads: 1, or without a GPU all cores but one.", min=1)] = (
-        None
-    )
+    threads: Annotated[int | None, _option(help="CPU threads: 1, or without a GPU all cores but one.", min=1)] = None
 
 
 TRAINER_OPTIONS = tuple(inspect.get_annotations(TrainerOptions))

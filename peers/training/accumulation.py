@@ -27,7 +27,7 @@ from peers.machine.accelerator import Device, Precision
 from peers.machine.device import DTYPES, MemoryShortage, NoMemoryError, is_out_of_memory, keep_within_free
 from peers.training.attempts import Failed, attempt, clean_up
 from peers.training.lean.stepping import GradientSums
-from peers.training.sharding import is_sharded
+from peers.training.sharding import gather_in, is_sharded
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.node.lifecycle.heap import return_freed
@@ -75,7 +75,7 @@ class Accumulator:
         self._device = device
         self._on_change = on_change
         self.ranks = ranks
-        self.precision: Precision = precision or device.precision
+        self._precision: Precision = precision or device.precision
         self.micro_batch = micro_batch
         self.scaler: Any = torch.amp.GradScaler(device.kind, enabled=self.precision == "fp16")
         self._is_checkpointing: bool = getattr(model, "is_activation_checkpointing", False)
@@ -90,6 +90,17 @@ class Accumulator:
         self._total_loss = torch.zeros(())
         """The loss [] of the current batch."""
         self._sums = GradientSums(device)
+
+    @property
+    def precision(self) -> Precision:
+        """The precision of the passes."""
+        return self._precision
+
+    @precision.setter
+    def precision(self, precision: Precision) -> None:
+        if precision != self._precision and is_sharded(self._model):
+            gather_in(self._model, precision)
+        self._precision = precision
 
     @property
     def setting(self) -> Setting:

@@ -7,12 +7,13 @@ A half precision can fail in two ways, either from the start or after many steps
 - Rounding drowns the gradient, as it does for pythia-14m, whose attention logits reach tens of thousands. A trial
   therefore compares one sequence's gradient with that in float32, before the first step and now and then afterwards.
 
-All decisions follow from the count of steps and from gradients that the ranks have summed, so ranks always agree.
+All decisions follow from the count of steps and from figures that the ranks have exchanged, so ranks always agree.
 
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
 import math
+from array import array
 from collections.abc import Callable
 from statistics import median
 
@@ -22,7 +23,9 @@ from peers.machine.accelerator import Precision
 from peers.machine.device import NoMemoryError
 from peers.training.accumulation import Accumulator
 from peers.training.attempts import attempt
+from peers.training.sharding import local
 from peers.training.updater import Updater
+from swarm.diloco.ranks import Ranks
 
 MAX_GRADIENT_ERROR = 0.5
 """The tolerated error of the median matrix's gradient, as a share of its norm.
@@ -49,7 +52,7 @@ class PrecisionGuard:
         make_step: Callable[[Tensor], Tensor],
         fall_back: Callable[[str], None],
     ) -> None:
-        """Prepare to guard the steps of a model that is not sharded.
+        """Prepare to guard the steps of a model.
 
         Args:
             make_step: Makes a step on a batch in the accumulator's precision, and returns its loss.
@@ -119,19 +122,20 @@ class PrecisionGuard:
             return
 
         self._next_trial_step = self._steps + TRIAL_EVERY_STEPS
-        if self._accumulator.ranks.any(condition=error > MAX_GRADIENT_ERROR):
+        if error > MAX_GRADIENT_ERROR:
             self._fall_back(f"this model's gradients are off by {error:.0%} in {precision}")
 
     def _measure_rounding_error(self, tokens_1L: Tensor) -> float | None:
         """Return the relative error that the precision causes in a gradient, or None if this sequence cannot tell."""
+        ranks = self._accumulator.ranks
         exact = self._sample_gradient(tokens_1L, "fp32")
         rounded = self._sample_gradient(tokens_1L, self._accumulator.precision)
-        error = _median_error(rounded, exact)
+        error = _median_error(rounded, exact, ranks)
         if error is None or error <= MAX_GRADIENT_ERROR:
             return error
 
         # With dropout, even two passes in float32 differ. Only an error that stands out from that noise counts.
-        noise = _median_error(self._sample_gradient(tokens_1L, "fp32"), exact)
+        noise = _median_error(self._sample_gradient(tokens_1L, "fp32"), exact, ranks)
         if noise is None:
             return None
         return error if error > 2 * noise else 0.0
@@ -144,20 +148,24 @@ class PrecisionGuard:
         def take_samples() -> None:
             for name, parameter in self._model.named_parameters():
                 if parameter.grad is not None and parameter.ndim > 1:
-                    stride = (parameter.numel() // _SAMPLE_ELEMENTS) | 1  # an odd one does not stay in few columns
-                    samples[name] = parameter.grad.flatten()[::stride].to("cpu", copy=True).double()
+                    gradient = local(parameter.grad)
+                    stride = (gradient.numel() // _SAMPLE_ELEMENTS) | 1  # an odd one does not stay in few columns
+                    samples[name] = gradient.flatten()[::stride].to("cpu", copy=True).double()
 
         with accumulator.temporarily(precision, (1, True)):
             failure = accumulator.attempt(tokens_1L) or attempt(take_samples, accumulator.ranks)
         return samples if failure is None else {}
 
 
-def _median_error(samples: dict[str, Tensor], exact: dict[str, Tensor]) -> float | None:
+def _median_error(samples: dict[str, Tensor], exact: dict[str, Tensor], ranks: Ranks) -> float | None:
     """Return the median of the matrices' relative errors, or None if there are no finite gradients to compare."""
-    errors: list[float] = []
+    own_errors = array("d")
     for name, exact_S in exact.items():
         if name in samples and exact_S.any():
-            errors.append(float((samples[name] - exact_S).norm() / exact_S.norm()))
+            own_errors.append(float((samples[name] - exact_S).norm() / exact_S.norm()))
+
+    # In a sharded model, each rank has sampled only its own rows.
+    errors = array("d", b"".join(ranks.gather(own_errors.tobytes())))
     if not errors or not all(map(math.isfinite, errors)):
         return None
     return median(errors)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from peers.machine.accelerator import Precision
 from peers.machine.device import DTYPES
 from peers.training.attempts import stop_if_another_failed
+from swarm.diloco.parameters import drop_gathered_weights
 from swarm.diloco.ranks import Ranks
 
 
@@ -63,7 +64,7 @@ def shard(model: Any, kind: str, precision: Precision, ranks: Ranks) -> None:
         model: A model built under `weightless`, so that no rank ever holds all of it. Its weights become zeros.
     """
     from torch.distributed.device_mesh import DeviceMesh
-    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+    from torch.distributed.fsdp import fully_shard
 
     # Move the buffers first. `fully_shard` would move them itself, but cannot be repeated if that fails.
     for module in model.modules():
@@ -72,7 +73,7 @@ def shard(model: Any, kind: str, precision: Precision, ranks: Ranks) -> None:
 
     if not is_sharded(model):
         mesh = DeviceMesh.from_group(dist.distributed_c10d._get_default_group(), kind)  # pyright: ignore
-        policy = MixedPrecisionPolicy(param_dtype=DTYPES[precision], reduce_dtype=torch.float32)
+        policy = _policy(precision)
         for module in (*_units(model), model):
             unit: Any = fully_shard(module, mesh=mesh, mp_policy=policy)
             unit.set_custom_all_gather(_AllGather(ranks))
@@ -83,6 +84,32 @@ def shard(model: Any, kind: str, precision: Precision, ranks: Ranks) -> None:
 
     model._apply(on_device)  # as `to_empty` does, but it would empty buffers too
     model._get_fsdp_state()._lazy_init()  # `reset_iter_state` fails if no pass has come as far as that
+
+
+def gather_in(model: nn.Module, precision: Precision) -> None:
+    """Change the precision in which a sharded model's layers are gathered. Call it only between batches.
+
+    FSDP has no public way to do that, and keeps each parameter's buffer in the type of its first gathering.
+    """
+    drop_gathered_weights(model)
+    policy = _policy(precision)
+    units: list[Any] = [module for module in model.modules() if is_sharded(module)]
+    for unit in units:
+        state = unit._get_fsdp_state()
+        state._mp_policy = policy
+        for group in state._fsdp_param_groups:
+            group.mp_policy = policy
+            for parameter in group.fsdp_params:
+                parameter.mp_policy = policy
+                parameter.all_gather_outputs = []
+                vars(parameter).pop("_unsharded_param", None)
+            group._init_mp_dtypes()
+
+
+def _policy(precision: Precision) -> Any:
+    from torch.distributed.fsdp import MixedPrecisionPolicy
+
+    return MixedPrecisionPolicy(param_dtype=DTYPES[precision], reduce_dtype=torch.float32)
 
 
 def _units(model: Any) -> list[nn.Module]:

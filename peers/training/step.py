@@ -145,8 +145,8 @@ class InnerStep:
         default_precision = device.precision if options.frozen is None else options.frozen.precision
         choice = options.precision or options.trainer_options.precision
         self.precision: Precision = default_precision if choice == "auto" else choice
-        # FSDP fixes the precision in which it gathers layers, and a CPU cannot afford the guard's trials.
-        self._is_guarded = choice == "auto" and device.kind != "cpu" and not options.is_sharded
+        # A CPU cannot afford the guard's trials.
+        self._is_guarded = choice == "auto" and device.kind != "cpu"
         self._on_change = on_change
         self._warn = warn
         self._prepared_mode: MemoryMode | None = None

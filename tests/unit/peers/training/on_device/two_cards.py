@@ -167,8 +167,9 @@ def test_ranks_share_muons_work_on_uneven_shards_and_experts() -> None:
     assert relative_error(weights_after_step(shard, RANKS), expected) < 1e-5
 
 
-def test_replicas_move_to_float32_together_if_one_overflows() -> None:
-    step = make_step(CARDS, StepOptions(ranks=RANKS))
+@pytest.mark.parametrize("is_sharded", [False, True], ids=["replicated", "sharded"])
+def test_ranks_move_to_float32_together_if_one_overflows(*, is_sharded: bool) -> None:
+    step = make_step(CARDS, StepOptions(ranks=RANKS, is_sharded=is_sharded))
     Fault(step).is_on = not RANKS.is_first
 
     for _ in range(2):
@@ -177,6 +178,22 @@ def test_replicas_move_to_float32_together_if_one_overflows() -> None:
     assert step.precision == "fp32"
     assert step.updater.pop_step_outcomes() == [True] * 2
     assert is_same_on_both_ranks(weights_of(step))
+
+
+def test_shards_compute_as_in_float32_after_a_fallback_and_return_from_a_trial() -> None:
+    on_cpu = make_step(FLOAT32_CPU)
+    on_cpu.accumulator.backward(TOKENS_BL)
+    step = make_step(CARDS, StepOptions(ranks=RANKS, is_sharded=True))
+    accumulator = step.accumulator
+    accumulator.backward(OWN_TOKENS_BL)
+
+    with accumulator.temporarily("fp32", accumulator.setting):
+        accumulator.backward(OWN_TOKENS_BL)
+    assert relative_error(gradient_of(step) / accumulator.scaler.get_scale(), gradient_of(on_cpu)) < 1e-5
+
+    step(OWN_TOKENS_BL)
+    assert step.precision == "fp16"
+    assert step.updater.pop_step_outcomes() == [True]
 
 
 def test_an_overflow_in_one_shard_lowers_the_scale_of_all_ranks() -> None:
