@@ -3,8 +3,9 @@
 `tapestry found`, the question of `tapestry join` and the public page all show such a *quote*. `join` knows the machine
 and the peers that are online, while the other two assume a typical PC. All functions are pure.
 
-A quote is a range. Its lower end is for a peer that only takes part in rounds. Its upper end adds what depends on
-others: a stop and a return each day, a month of rest, uploads to newcomers, and the writes of a voter.
+A quote is a range. Its lower end is for a peer that only takes part in rounds, in a swarm that keeps its speed. Its
+upper end adds what depends on others: a swarm that slows down to the plan, a stop and a return each day, a month of
+rest, uploads to newcomers, and the writes of a voter.
 """
 
 import dataclasses
@@ -66,13 +67,8 @@ def _format_range(low_bytes: int, high_bytes: int) -> str:
     return f"{low.removesuffix(f' {unit}')}-{high}"
 
 
-def training_seconds(charter: Charter, round_s: float, tokens_per_s: float) -> float:
-    """Return for how long a run trains before it rests, or infinity if it never rests.
-
-    Args:
-        tokens_per_s: The speed of the whole swarm. It counts only if it is below the plan, since peers may leave.
-    """
-    round_tokens = min(charter.weights.round_tokens, tokens_per_s * round_s)
+def _training_seconds(charter: Charter, round_s: float, round_tokens: float) -> float:
+    """Return for how long a run trains before it rests, or infinity if it never rests."""
     if not (charter.run.rests_after_plan and charter.lr_decay.tokens and round_tokens > 0):
         return math.inf
     planned_rounds = math.ceil(charter.lr_decay.tokens / max(1, round_tokens))
@@ -115,15 +111,18 @@ def quote_costs(
         download_bytes = min(download_bytes, cap_bytes)
         active_days = min(active_days, (cap_bytes - download_bytes) / day.traffic_bytes)
 
-    # A run may wait for this very machine, so the machine's limits do not make a short run any cheaper.
-    run_s = training_seconds(peer.charter, round_s, tokens_per_s)
+    # A run may wait for this very machine, so the machine's limits do not make a short run any cheaper. A swarm that is
+    # faster than planned needs fewer rounds, but its peers may leave, so only the lower end relies on that.
+    round_tokens = tokens_per_s * round_s
+    run_s = _training_seconds(peer.charter, round_s, min(round_tokens, peer.charter.weights.round_tokens))
     is_whole_run = may_rest and run_s < active_days * DAY_S
     days = run_s / DAY_S if is_whole_run else active_days
+    min_days = _training_seconds(peer.charter, round_s, round_tokens) / DAY_S if is_whole_run else days
     final_bytes = _FINAL_COPIES * state_bytes if is_whole_run else 0
-    daily_stops = math.floor(days / share_of_day) if 0 < share_of_day < 1 else 0
+    daily_stops = math.floor(min_days / share_of_day) if 0 < share_of_day < 1 else 0
     stop_bytes = daily_stops * peer.stop_written_bytes
-    traffic_bytes = download_bytes + days * day.traffic_bytes
-    written_bytes = download_bytes + days * day.written_bytes + stop_bytes + final_bytes
+    traffic_bytes = download_bytes + min_days * day.traffic_bytes
+    written_bytes = download_bytes + min_days * day.written_bytes + stop_bytes + final_bytes
 
     # After a stop of more than a few rounds, a peer downloads the state again.
     max_stops = math.ceil(days / share_of_day)

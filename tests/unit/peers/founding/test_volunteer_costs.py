@@ -97,6 +97,20 @@ def test_upper_end_of_a_short_run_has_a_month_of_rest() -> None:
     assert online.max_traffic_bytes == pytest.approx(offline.max_traffic_bytes + 10e9)
 
 
+def test_a_swarm_that_is_faster_than_planned_lowers_only_the_lower_end() -> None:
+    charter = found(SHORT_RUN)
+    peer = PeerInRun(charter=charter, run_peers=RunPeers(trainers=1, auxiliary=1, dialable=1), is_dialable=False)
+    round_s = charter.training.round_seconds
+    planned_tokens_per_s = charter.weights.round_tokens / round_s
+
+    as_planned = quote_costs(peer, round_s=round_s, tokens_per_s=planned_tokens_per_s, file_bytes=0, disk_bytes=0)
+    faster = quote_costs(peer, round_s=round_s, tokens_per_s=2 * planned_tokens_per_s, file_bytes=0, disk_bytes=0)
+
+    assert faster.traffic_bytes == pytest.approx(as_planned.traffic_bytes / 2, rel=0.1)
+    assert faster.max_traffic_bytes == pytest.approx(as_planned.max_traffic_bytes, rel=0.01)
+    assert faster.run_s == pytest.approx(as_planned.run_s, rel=0.01)
+
+
 def test_lone_cpu_is_not_promised_the_duration_that_was_planned_for_a_gpu() -> None:
     charter = found(RunOptions(tokens=10**10, peers=10))
 
