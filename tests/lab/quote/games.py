@@ -130,7 +130,7 @@ def main() -> int:
     # Not in /tmp: where that lies in memory, the kernel counts no writes.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch, chdir(options.folder or scratch):
         tutorial.prepare_text(tutorial.PYTHIA)
-        tutorial.found("run", tutorial.PYTHIA, "CPU", "--tokens", options.tokens)
+        tutorial.found("run", tutorial.PYTHIA, "--tokens", options.tokens)
         with lab.start_lab(TOPOLOGY) as network, ExitStack() as stack:
             result |= measure(network, friends.Machines(network, stack))
 

@@ -117,7 +117,7 @@ def main() -> int:
 
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
         tutorial.prepare_text(tutorial.PYTHIA)
-        founded = tutorial.found("run", tutorial.PYTHIA, "CPU", *plan)
+        founded = tutorial.found("run", tutorial.PYTHIA, *plan)
         result |= {"model": tutorial.PYTHIA, "found_quote_bytes": founded.printed["costs"]["traffic_bytes"]}
         with lab.start_lab(TOPOLOGY) as network, ExitStack() as stack:
             result |= play(network, Machines(network, stack), founded.charter)

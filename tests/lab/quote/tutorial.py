@@ -8,20 +8,14 @@ import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS
+from peers.machine.accelerator import CPU_TFLOPS
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from tests.processes.commands import run_json
 
 PYTHIA = "EleutherAI/pythia-14m"
-SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TFLOPS = {"CPU": CPU_TFLOPS, "gaming GPU": GPU_TFLOPS}
 TEXT = Path("text/python.txt")
-HELD_OUT = Path("held-out/python.txt")
-_MODULES = {
-    TEXT: ("argparse", "collections", "datetime", "decimal", "logging", "mailbox", "pathlib", "typing", "unittest"),
-    HELD_OUT: ("tarfile",),
-}
+_MODULES = ("argparse", "collections", "datetime", "decimal", "logging", "mailbox", "pathlib", "typing", "unittest")
 
 
 class Founded(NamedTuple):
@@ -31,16 +25,15 @@ class Founded(NamedTuple):
 
 
 def prepare_text(model: str) -> None:
-    """Write the training text and the held-out text, and pack the former for a model."""
-    for path, modules in _MODULES.items():
-        path.parent.mkdir()
-        path.write_bytes(subprocess.check_output([sys.executable, "-m", "pydoc", *modules]))
+    """Write the training text, and pack it for a model."""
+    TEXT.parent.mkdir()
+    TEXT.write_bytes(subprocess.check_output([sys.executable, "-m", "pydoc", *_MODULES]))
     run_json("corpus", "pack", TEXT.parent, "--out", "packed", "--tokenizer", model, "--licence", "PSF-2.0")
 
 
-def found(folder: str, model: str, machine: str, *options: object) -> Founded:
-    """Found the run for one machine of a kind in `TFLOPS`."""
-    answers = ("--peers", 1, "--tflops", TFLOPS[machine])
+def found(folder: str, model: str, *options: object) -> Founded:
+    """Found the run for one CPU."""
+    answers = ("--peers", 1, "--tflops", CPU_TFLOPS)
     printed = run_json(
         "found", folder, "--name", "my run", "--corpus", "packed", "--public", "--adopt", model, *answers, *options
     )

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
+from tests.reference.results.table import Rows, Source, format_percent, read, table
 
 _DOCUMENTS = "documents.json"
 
@@ -37,9 +37,6 @@ def reading_documents() -> Rows:
         for row in document["pypdf"]["accuracy"]["formats"]:
             yield f"PDF, read by plain pypdf {document['pypdf']['version']}", row["writer"], *_reading_cells(row)
 
-    bars = document["bars"]
-    yield f"Every file is read or named: {format_verdict(bars['every file is read or named'])}."
-    yield f"No secret is learnt: {format_verdict(bars['no secret is learnt'])}."
     for way, count in accuracy["learnt_secrets"].items():
         yield f"Learnt from {count} files: {way}."
     yield f"Clean files that are named although they were read: {accuracy['total']['clean_and_read_but_named']}."
@@ -72,15 +69,7 @@ def document_costs() -> Rows:
     tree, so its memory does grow with much longer pages.
     """
     document = read(_DOCUMENTS)
-    limits = document["limits"]
-    max_growth = limits["growth"]
-    yield (
-        "format",
-        "CPU seconds",
-        f"growth, at most {max_growth['cpu_s']}",
-        "peak memory, MB",
-        f"growth, at most {max_growth['peak_bytes']}",
-    )
+    yield "format", "CPU seconds", "growth", "peak memory, MB", "growth"
     rows = {row["format"]: row for row in document["growth"]}
     if document["pypdf"] is not None:
         rows["PDF, read by plain pypdf"] = document["pypdf"]["growth"]
@@ -90,7 +79,7 @@ def document_costs() -> Rows:
             usual = row["usual"][key]
             tenfold = row["tenfold"][key]
             cells.append(f"{usual / unit:.{decimals}f} and {tenfold / unit:.{decimals}f}")
-            cells.append(f"{tenfold / usual:.2f}, {format_verdict(tenfold <= max_growth[key] * usual)}")
+            cells.append(f"{tenfold / usual:.2f}")
         yield cells
 
     for row in document["large_mail"]:
@@ -98,7 +87,6 @@ def document_costs() -> Rows:
         outcome = "read" if row["text_bytes"] else "refused"
         yield (
             f"A mail of {row['file_bytes'] / 2**20:.0f} MiB that consists of {row['content']} is {outcome} in "
-            f"{row['cpu_s']:.1f} CPU seconds, with {multiple:.2f} times its size in memory. The target is less than "
-            f"{limits['mail_memory']}: {format_verdict(multiple < limits['mail_memory'])}."
+            f"{row['cpu_s']:.1f} CPU seconds, with {multiple:.2f} times its size in memory."
         )
     yield Source(_DOCUMENTS)

@@ -3,13 +3,11 @@
 The result files are older than the term *memory mode*, for which their keys and folder say `rung`.
 """
 
-from statistics import median
 from typing import Any
 
 from tests.lab.gpu import predicted
 from tests.lab.sizes.rows import LENGTH, MODELS
-from tests.paths import RESULTS
-from tests.reference.results.table import Rows, Source, format_percent, format_verdict, read, table
+from tests.reference.results.table import Rows, Source, format_percent, read, table
 
 
 def _select_same_run_and_card(estimates: list[Any], reference: Any) -> list[Any]:
@@ -34,36 +32,31 @@ def _compute_slowdown(chosen: Any, estimates: list[Any]) -> float:
     return max(slowdowns)
 
 
-def _compare_with_target(estimate: Any, target_share: float) -> str:
-    """Return a note on whether a run meets its target, and on where the time of its step goes."""
+def _describe_step_time(estimate: Any) -> str:
+    """Return a note on where the time of a run's step goes."""
     step_s = sum(estimate["seconds"].values())
     time_shares = ", ".join(f"{part} {100 * seconds / step_s:.0f} %" for part, seconds in estimate["seconds"].items())
-    return (
-        f"The {estimate['run']} run's target of {format_percent(target_share, decimals=0)} on an {estimate['card']} is "
-        f"{format_verdict(estimate['of_peak'] >= target_share)}. "
-        f"The step's time: {time_shares}."
-    )
+    return f"The time of a step of the {estimate['run']} run on an {estimate['card']}: {time_shares}."
 
 
 @table("Speed on gaming GPUs", "Predicted")
 def cuda_speeds() -> Rows:
     """**No real GPU has run Tapestry**, so expect these speeds to be off by a fifth. They are calculated from the
     kernels of a compiled training step, traced on fake CUDA tensors. The default run has 514 million parameters and
-    uses Muon. The last column checks that the trainer never chooses a mode more than 5 % slower than another that fits.
+    uses Muon. The last column compares the mode that the trainer chooses with the fastest that fits.
 
     The calculation makes these assumptions:
 
     - A kernel takes the time of its arithmetic or its memory traffic, whichever is longer, and at least 3 microseconds.
     - Matrix products reach 90 % of the card's peak, attention 75 %, and memory 85 % of its bandwidth.
-    - In the higher figure of a range, operands that fit the L2 cache move three times as fast. Tokens per second and
-      the targets use the lower figure.
+    - In the higher figure of a range, operands that fit the L2 cache move three times as fast. Tokens per second
+      use the lower figure.
     - Counts for two and three layers are scaled to the full depth, which understates the memory of single sequences in
       float32.
     - Each sequence is one document of 2,048 tokens. Rounds, Python's overhead and fragmentation are left out.
     """
     name = "rungs/cuda.json"
     document = read(name)
-    targets = document["bars"]
     chosen_estimates = [estimate for estimate in document["speeds"] if estimate["is_chosen"]]
 
     yield "run", "card", "chosen mode", "micro-batch", "GB", "tokens/s", "of the peak", "behind the fastest mode"
@@ -80,12 +73,12 @@ def cuda_speeds() -> Rows:
             f"{estimate['peak_bytes'] / 1e9:.1f}",
             f"{round(estimate['tokens_per_s'], -2):,}",
             _format_share_of_peak(estimate),
-            f"{format_percent(slowdown)}: {format_verdict(slowdown <= targets['slower'])}",
+            format_percent(slowdown),
         )
 
     for estimate in chosen_estimates:
         if estimate["card"] == "RTX 4090":
-            yield _compare_with_target(estimate, target_share=targets["of_peak"][estimate["run"]])
+            yield _describe_step_time(estimate)
 
     shares_by_micro_batch = "; ".join(
         f"{_format_share_of_peak(estimate)} with {estimate['micro_batch']}" for estimate in document["micro_batches"]
@@ -142,68 +135,21 @@ def game() -> Rows:
     yield Source(name)
 
 
-def _windows_kernel_rows(kernels: Any) -> Rows:
-    cases = kernels["cases"]
-    yield "kernel cases with Linux's bits, with and without AVX2", f"{cases - len(kernels['different'])} of {cases}"
-
-
-def _windows_test_rows(tests: Any) -> Rows:
-    failed = tests["failures"] + tests["errors"]
-    passed = tests["tests"] - tests["skipped"] - failed
-    yield "tests", f"{passed} passed, {failed} failed, {tests['skipped']} skipped"
-
-
-def _windows_device_rows(device: Any) -> Rows:
-    checks = len(device["checks"])
-    yield "checks of `gpu.cmd` that pass on the CPU", f"{checks - len(device['failed'])} of {checks}"
-
-
-def _windows_service_rows(service: Any) -> Rows:
-    for bar, is_met in service["bars"].items():
-        yield f"the service, with a game: {bar}", format_verdict(is_met)
-
-
-def _windows_run_rows(run: Any) -> Rows:
-    resume_s = [kill["seconds_to_count"] for kill in run["kills"]]
-    early_kills = sum("seconds_into_next_start" in kill for kill in run["kills"])
-    for name, peer in run["peers"].items():
-        rounds = peer["rounds_since_first_counted"]
-        counted = f"{peer['counted_rounds']} of {rounds} ({100 * peer['counted_rounds'] / rounds:.0f} %)"
-        yield f"rounds of {name}", f"committed {peer['committed_rounds']}; its update counted in {counted}"
-    yield "kills", f"{len(resume_s)} during rounds, and {early_kills} more during a start"
-    reboots = sum(kill["wine_rebooted"] for kill in run["kills"])
-    yield "kills after which Wine kept dead sockets, and was restarted", str(reboots)
-    yield (
-        "from a new start to a counted update",
-        f"{median(resume_s):.0f} s ({min(resume_s):.0f} to {max(resume_s):.0f})",
-    )
-    yield "from the server's restart to a round of all peers", f"{run['server_restart']['seconds_to_count_all']:.0f} s"
-    for bar, is_met in run["bars"].items():
-        yield bar, format_verdict(is_met)
-
-
 @table("Windows under Wine", "Measured")
 def windows() -> Rows:
-    """uv installs the Windows wheel under Wine, without a compiler or git. In the part `run`, two Windows peers and two
-    Linux peers train a tiny model on the CPU. A program holds one Windows peer's files open for 0.5 s at a time, as a
-    virus scanner would, and the other peer is killed at random moments. No real Windows PC has run this.
+    """uv installs the Windows wheel under Wine, without a compiler or git. Two Windows peers and two Linux peers then
+    train a tiny model on the CPU. A program holds one Windows peer's files open for 0.5 s at a time, as a virus scanner
+    would, and the other peer is killed at random moments. No real Windows PC has run this.
 
-    The logs begin nearly full, so that they rotate at their real limit. Wine cannot close a console or sign out, so the
-    lab calls the peer's handlers as Windows would. A peer's share of rounds includes the time after each kill, in which
-    it imports torch again. A file that stays held for five seconds can stop the peer, which then names the remedy.
+    A peer's share of rounds includes the time after each kill, in which it imports torch again.
     """
-    rows_by_part = {
-        "kernels": _windows_kernel_rows,
-        "tests": _windows_test_rows,
-        "gpu": _windows_device_rows,
-        "service": _windows_service_rows,
-        "run": _windows_run_rows,
-    }
-    yield "figure", "result"
-    for part, rows_of in rows_by_part.items():
-        name = f"systems/windows/{part}.json"
-        if (RESULTS / name).exists():
-            yield from rows_of(read(name))
-            yield Source(name)
-        else:
-            yield f"No result is committed for the part `{part}`."
+    name = "systems/windows/run.json"
+    run = read(name)
+    yield "peer", "rounds since its first counted update", "rounds in which its update counted"
+    for peer_name, peer in run["peers"].items():
+        yield peer_name, peer["rounds_since_first_counted"], peer["counted_rounds"]
+
+    resume_s = [kill["seconds_to_count"] for kill in run["kills"]]
+    yield f"After each of {len(resume_s)} kills, a new start took at most {max(resume_s):.0f} s to a counted update."
+    yield f"The peers' models differed in {len(run['rounds_with_different_digests'])} of {run['rounds']} rounds."
+    yield Source(name)

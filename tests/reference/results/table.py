@@ -37,10 +37,6 @@ def list_results(pattern: str) -> list[str]:
     return sorted(path.relative_to(RESULTS).as_posix() for path in RESULTS.glob(pattern))
 
 
-def format_verdict(is_met: bool) -> str:
-    return "met" if is_met else "**missed**"
-
-
 def format_percent(share: float, decimals: int = 1) -> str:
     return f"{100 * share:.{decimals}f} %"
 
