@@ -25,6 +25,7 @@ from peers.data.formats.lines import text_parts
 from peers.data.formats.rows import documents
 from peers.data.text import OpenFile, Text, open_file, read_errors
 from peers.documents.embedded import cut_outside_base64, without_base64
+from peers.documents.linked_sheets import sheets_digest
 from peers.documents.reading import EXTRACTION_VERSION, extracted
 from peers.documents.remarks import Remarks, UnreadableError
 from swarm.errors import DataError
@@ -280,6 +281,16 @@ def copy_errors(scratch: Path | None) -> Generator[None]:
         raise DataError(f"no copy of the data can be kept in {folder}: {error.strerror}") from None
 
 
+def style_sheets_digest(files: Iterable[DataFile]) -> str:
+    """Return a digest of the style sheets on which web pages may depend, or an empty string if there is none."""
+    data_folders: set[Path] = set()
+    for file in files:
+        file_format = format_of(file.name)
+        if file.depth and file_format is not None and file_format.kind is FileKind.HTML:
+            data_folders.add(Path(file.name).parents[file.depth - 1])
+    return sheets_digest(data_folders)
+
+
 def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | None = None) -> list[Path]:
     """Return a plain text file for each data file: the file itself, or a converted copy within `scratch`.
 
@@ -292,7 +303,8 @@ def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | N
         DataError: a file cannot be read, or a copy cannot be written.
     """
     folder = scratch / "texts"
-    copies = {file: folder / _copy_name(file) for file in files if not _is_plain(file)}
+    sheets = style_sheets_digest(files)
+    copies = {file: folder / _copy_name(file, sheets) for file in files if not _is_plain(file)}
     for stale in set(folder.glob("*")) - set(copies.values()):
         if _COPY_NAME.fullmatch(stale.name):
             remove_file(stale)
@@ -321,13 +333,13 @@ def _is_plain(file: DataFile) -> bool:
     return not remarks.counts
 
 
-def _copy_name(file: DataFile) -> str:
+def _copy_name(file: DataFile, sheets: str) -> str:
     """Return a name for a file's copy that changes with the file, and with the way in which it is read."""
     with read_errors(file.name):
         status = Path(file.name).stat()
     identity = [RELEASE, file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
     if file.is_document:
-        identity += [EXTRACTION_VERSION, file.depth, *file.excluded_mails]
+        identity += [EXTRACTION_VERSION, sheets, file.depth, *file.excluded_mails]
     return blake3.blake3(msgspec.json.encode(identity)).hexdigest() + ".txt"
 
 

@@ -7,10 +7,12 @@ import io
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import PurePath
 from typing import BinaryIO, NamedTuple
 
 from peers.documents.compressed import chunks
 from peers.documents.limits import Budget, RefusedError
+from peers.documents.linked_sheets import ReadSheet, within_limit
 from peers.documents.remarks import MailPlace, Remark
 from swarm.sovereignty.files.formats import FileKind, Format, Packed
 from swarm.text.decoding import LFS_POINTER, lfs_pointer_size
@@ -27,7 +29,9 @@ class Document(NamedTuple):
     mail: MailPlace | None = None
 
 
-def documents_of(file: BinaryIO, file_format: Format, encoding: str, name: str) -> Iterator[Document]:
+def documents_of(
+    file: BinaryIO, file_format: Format, encoding: str, name: str, read_sheet: ReadSheet = lambda _: None
+) -> Iterator[Document]:
     """Yield the file as a document, or each mail of a mailbox. Raises RefusedError or DecompressionError."""
     if lfs_pointer_size(file.read(_LFS_POINTER_BYTES)) is not None:
         raise RefusedError(f"no text, but {LFS_POINTER}")
@@ -40,7 +44,8 @@ def documents_of(file: BinaryIO, file_format: Format, encoding: str, name: str) 
         file = _load(file, file_format.packed)
     size_bytes = file.seek(0, io.SEEK_END)
     file.seek(0)
-    yield Document(size_bytes, partial(_text_of, file, file_format.kind, encoding))
+    folder = "/".join(PurePath(name).parts[1:-1])  # the name begins with that of the data folder
+    yield Document(size_bytes, partial(_text_of, file, file_format.kind, encoding, read_sheet, folder))
 
 
 def _load(file: BinaryIO, packed: Packed) -> BinaryIO:
@@ -79,7 +84,9 @@ def _mail_chunks(file: BinaryIO, packed: Packed) -> Iterator[bytes]:
         yield chunk
 
 
-def _text_of(file: BinaryIO, kind: FileKind, encoding: str, counts: Counter[Remark]) -> str:
+def _text_of(
+    file: BinaryIO, kind: FileKind, encoding: str, read_sheet: ReadSheet, folder: str, counts: Counter[Remark]
+) -> str:
     match kind:
         case FileKind.PDF:
             from peers.documents.pdf import pdf_text
@@ -96,4 +103,4 @@ def _text_of(file: BinaryIO, kind: FileKind, encoding: str, counts: Counter[Rema
         case _:
             from peers.documents.html import page_text
 
-            return page_text(file.read(), encoding, counts)
+            return page_text(file.read(), encoding, counts, within_limit(read_sheet, counts), folder)

@@ -8,6 +8,8 @@ including a download, and no descriptor has to be passed, which a trainer's sand
                          <-   Started, whenever a limit on time begins
                          <-   ReadBlock, as often as needed
     Block                ->
+                         <-   ReadSheet, for each style sheet that a page links to
+    LinkedSheet          ->
                          <-   Parsed or Refused, for one document
     Continue or Close    ->
                          <-   Finished, after the last document
@@ -47,12 +49,20 @@ class Open(_Message, frozen=True):
     first_mail: int
     """The number of the mail at which to begin, after an earlier one has ended a parser process."""
     excluded_mails: tuple[int, ...]
+    data_folder: bytes = b""
+    """The folder in which a page's style sheets are looked for, if the file is in one."""
 
 
 class Block(_Message, frozen=True):
     """Answers `ReadBlock`."""
 
     data: bytes
+
+
+class LinkedSheet(_Message, frozen=True):
+    """Answers `ReadSheet`."""
+
+    data: bytes | None
 
 
 class Continue(_Message, frozen=True):
@@ -74,6 +84,12 @@ class ReadBlock(_Message, frozen=True):
     """Asks for the `BLOCK_BYTES` from an offset."""
 
     offset: int
+
+
+class ReadSheet(_Message, frozen=True):
+    """Asks for a style sheet by its path in the data folder."""
+
+    path: bytes
 
 
 class Parsed(_Message, frozen=True):
@@ -102,8 +118,8 @@ class MissingLibrary(_Message, frozen=True):
     name: str
 
 
-Request = Open | Block | Continue | Close
-Reply = Started | ReadBlock | Parsed | Refused | Finished | MissingLibrary
+Request = Open | Block | LinkedSheet | Continue | Close
+Reply = Started | ReadBlock | ReadSheet | Parsed | Refused | Finished | MissingLibrary
 _REQUESTS = msgspec.msgpack.Decoder(Request)
 _REPLIES = msgspec.msgpack.Decoder(Reply)
 

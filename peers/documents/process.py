@@ -22,6 +22,7 @@ import psutil
 
 from peers.documents import messages
 from peers.documents.limits import SAVE_AS_TEXT, ParserLimits, out_of_memory
+from peers.documents.linked_sheets import read_sheet
 from swarm.errors import TapestryError
 from swarm.platform.processes import KILLED_CODE, signal_name, start_child
 from swarm.platform.program import Program
@@ -72,6 +73,7 @@ class ParserProcess:
         with suppress(psutil.Error, OSError):  # the system may hide processes
             self._statistics = psutil.Process(self._process.pid)
         self._limits = ParserLimits()
+        self._data_folder = ""
         self._started = messages.Started(self._limits.base_s)
         self._first_cpu_s: float | None = None
         """The process's processor time at the first check since `_started`."""
@@ -80,6 +82,7 @@ class ParserProcess:
     def open(self, request: messages.Open) -> bool:
         """Begin with a file. Return False if the process has ended before it accepted that."""
         self._limits = request.limits
+        self._data_folder = os.fsdecode(request.data_folder)
         self._is_between_files = False
         self._first_cpu_s = None
         try:
@@ -141,6 +144,10 @@ class ParserProcess:
                     self._send(messages.Block(file.read(messages.BLOCK_BYTES)))
                     self._check_memory()
                     self._check_time()
+                case messages.ReadSheet():
+                    link = os.fsdecode(reply.path)
+                    sheet = read_sheet(Path(self._data_folder), link) if self._data_folder else None
+                    self._send(messages.LinkedSheet(sheet))
                 case messages.MissingLibrary():
                     raise TapestryError(f"documents cannot be read, because {reply.name} does not load: {_REINSTALL}")
                 case _:

@@ -19,7 +19,7 @@ from peers.documents.process import parse_file
 from peers.documents.remarks import Remark, Remarks, Unreadable
 from swarm.sovereignty.files.formats import FileKind, Format
 
-EXTRACTION_VERSION = 2
+EXTRACTION_VERSION = 3
 """Raise this whenever a document gives other text. Whatever was made from documents, such as a packed copy, is then
 made again."""
 LIMITS = ParserLimits()
@@ -60,6 +60,7 @@ def extracted(
             limits=LIMITS,
             first_mail=first_mail,
             excluded_mails=tuple(excluded_mails),
+            data_folder=os.fsencode(path.parents[depth - 1]) if depth else b"",
         )
         first_mail = None
         with closing(parse_file(file, request)) as outcomes:

@@ -109,6 +109,13 @@ def _fetch_block(parent: _Parent, request: messages.Open, offset: int) -> bytes:
     return block.data
 
 
+def _fetch_sheet(parent: _Parent, path: str) -> bytes | None:
+    parent.send(messages.ReadSheet(os.fsencode(path)))
+    sheet = parent.receive()
+    assert isinstance(sheet, messages.LinkedSheet)
+    return sheet.data
+
+
 def main(parent_pid: int) -> None:
     """Answer the requests on standard input, until the parent closes it or has no more work."""
     die_with_parent(parent_pid)
@@ -147,7 +154,8 @@ def _outcomes(parent: _Parent, request: messages.Open) -> Iterator[Outcome]:
 
     start_timer(request.size_bytes)
     try:
-        for document in documents_of(file, request.file_format, request.encoding, os.fsdecode(request.path)):
+        name = os.fsdecode(request.path)
+        for document in documents_of(file, request.file_format, request.encoding, name, partial(_fetch_sheet, parent)):
             mail = document.mail
             if mail is not None and mail.number < request.first_mail:
                 pass

@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.gather import extraction_version
+from peers.data.gather import extraction_version, style_sheets_digest
 from peers.data.handover import TrainerData
 from peers.data.shards.batching import Packing
 from peers.data.shards.chat_files import local_file
@@ -284,7 +284,8 @@ def _copy_name(data: TrainerData, encoding: Encoding, tokenizer: str, inherited:
     inputs = f"{_FORMAT_VERSION} {data.digest} {data.rules.digest} {encoding_id} {evaluation_files}"
     extraction = extraction_version((*data.trained, *data.never_trained))
     if extraction:  # a copy without documents keeps the name that earlier releases have given it
-        inputs += f" extraction {extraction}"
+        sheets = style_sheets_digest((*data.trained, *data.never_trained))
+        inputs += f" extraction {extraction}{sheets}"
     hasher = blake3.blake3(inputs.encode())
     for sample in inherited.samples:
         for passage in sample.passages:

@@ -1,18 +1,25 @@
 """Extracts the text that a browser on a desktop screen shows of an HTML page. Nothing is fetched, and no script runs.
 
 `parsing.py` builds the tree, `css/` gives each element its style, and `reader.py` writes the text that is left visible.
+Of a page from a web site, `article.py` then keeps only the article.
 """
 
 import re
 from collections import Counter
+from collections.abc import Callable
+from functools import partial
 
 import webencodings
 
 from peers.documents.encodings import decode
 from peers.documents.html import direction, remarks
+from peers.documents.html.article import find_article
+from peers.documents.html.css.paint import Paint
+from peers.documents.html.css.style import Style
+from peers.documents.html.loading import render_loaded
 from peers.documents.html.parsing import Page, parse_html, xhtml_as_html
-from peers.documents.html.reader import DocumentReader
-from peers.documents.html.writer import TextWriter
+from peers.documents.html.reader import DocumentReader, Rendering
+from peers.documents.html.writer import TextWriter, count_characters, finished
 from peers.documents.limits import RefusedError
 from peers.documents.remarks import Remark
 from swarm.text.decoding import describe_binary_file
@@ -25,13 +32,26 @@ _META_OR_INERT = re.compile(
 )
 _CHARSET = re.compile(r"""charset\s*=\s*["']?\s*([^\s"';]+)""", re.IGNORECASE)
 _XHTML = re.compile(r"""\A\s*<\?xml\s|<html\s[^<>]*xmlns\s*=\s*["']http://www\.w3\.org/1999/xhtml""")
-_HIDING_CODE = re.compile(r"style|hid|class|remove|replace|inner|textContent|Attribute|\.css\b", re.IGNORECASE)
-"""Words of which a script uses at least one to take text off a page, unless it is obfuscated."""
 _VISUAL_HEBREW = "iso-8859-8"
+_MIN_ARTICLE_CHARACTERS = 1000
+_MIN_NOTABLE_CHARACTERS = 80
+"""What a site's styles leave out of its article is mostly a label or a button, unless it is as long as a sentence."""
 
 
-def page_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
-    """Return the title and the visible text of an HTML file. `encoding` is the policy's, or an empty string."""
+def page_text(
+    data: bytes,
+    encoding: str,
+    counts: Counter[Remark],
+    read_sheet: Callable[[str], bytes | None] = lambda _: None,
+    folder: str = "",
+) -> str:
+    """Return the title and the visible text of an HTML file.
+
+    Args:
+        encoding: the policy's, or an empty string.
+        read_sheet: returns a style sheet by its path in the data folder, or None if there is no such sheet.
+        folder: the path of the page's folder in the data folder.
+    """
     label = declared_encoding(data)
     standard_encoding = webencodings.lookup(label)
     may_be_visual = standard_encoding is not None and standard_encoding.name == _VISUAL_HEBREW
@@ -40,9 +60,11 @@ def page_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
     page = parse_html(xhtml_as_html(html) if _XHTML.search(html, 0, _HEAD_SIZE) else html)
     del html
 
-    text = DocumentReader(counts).read(page)
-    if text and not counts[remarks.SHOWN_BY_SCRIPT] and _may_hide_by_script(page):
-        counts[remarks.SCRIPT_NOT_RUN] += 1
+    reader = DocumentReader(counts, read_sheet)
+    sheets = reader.sheets.of_page(page, folder)
+    canvas = Style(paint=Paint(has_all_sheets=not sheets.missing))
+    rendering = render_loaded(page, partial(reader.render, page, sheets, canvas), counts)
+    text = _main_text(page, rendering, counts)
     if may_be_visual and not direction.is_logical_hebrew(text):
         text = direction.from_visual_order(text)
 
@@ -54,12 +76,25 @@ def page_text(data: bytes, encoding: str, counts: Counter[Remark]) -> str:
     return text if not title or is_repeated else f"{title}\n\n{text}".rstrip()
 
 
-def _may_hide_by_script(page: Page) -> bool:
-    for script in page.tree.tags("script"):
-        is_data = "json" in (script.attributes.get("type") or "")
-        if not is_data and ("src" in script.attributes or _HIDING_CODE.search(script.text())):
-            return True
-    return False
+def _main_text(page: Page, rendering: Rendering, counts: Counter[Remark]) -> str:
+    """Return the article of a web page or all of a document, and count the remarks that concern this text."""
+    spans = find_article(page, rendering)
+    text = finished("".join(rendering.raw_text[span.start : span.stop] for span in spans) or rendering.raw_text)
+    # Sites hide large menus, so this only matters if no proper article has been found.
+    is_mostly_hidden = rendering.hidden_characters > count_characters(rendering.raw_text)
+    if is_mostly_hidden and page.has_script and (not spans or len(text) < _MIN_ARTICLE_CHARACTERS):
+        counts[remarks.SHOWN_BY_SCRIPT] += 1
+    if not spans:
+        counts.update(doubt.remark for doubt in rendering.doubts)
+        return text
+
+    # Where much is in doubt, the real article may be missing, and something else was taken for it.
+    is_much = sum(doubt.characters for doubt in rendering.doubts) > len(text)
+    for doubt in rendering.doubts:
+        is_near = is_much or spans[0].start <= doubt.position <= spans[-1].stop
+        if is_near and doubt.characters >= _MIN_NOTABLE_CHARACTERS:
+            counts[doubt.remark] += 1
+    return text
 
 
 def decode_page(data: bytes, label: str, encoding: str, counts: Counter[Remark]) -> str:

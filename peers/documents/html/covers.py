@@ -2,30 +2,20 @@
 
 A cover may come after the text that it hides. A first walk through the page therefore collects the covers, and a page
 that has any is walked again. Without a layout, a cover is only known to hide text in three cases: it fills the box in
-which it is positioned, that box is part of a line, or the text is positioned at a point within the cover. Other
-boxes that may lie on text are only counted.
+which it is positioned, that box is part of a line, or the text is positioned at a point within the cover.
 """
 
-import re
 from collections import defaultdict
 from typing import NamedTuple
 
-from peers.documents.html.css import geometry, values
-from peers.documents.html.css.effects import has_thick_border
-from peers.documents.html.css.paint import (
-    MIN_DENSE_ALPHA,
-    has_dense_background,
-    has_opaque_background,
-    has_picture,
-)
+from peers.documents.html.css import geometry
+from peers.documents.html.css.paint import has_opaque_background, has_picture
 from peers.documents.html.css.style import Display, Style
 
 _PAGE = -1
 _MAX_COVERS_IN_A_BOX = 64
 _MIN_OPACITY = 0.9
 _PICTURES = ("img", "canvas", "video", "svg")
-_BLOCKS = re.compile("[\u2580-\u2593\u25a0\u25ac\u25ae\u25fc\u2b1b]{2}")
-"""A bar that is typed with filled rectangles. A single one is usually a bullet."""
 
 Rank = tuple[float, int]
 """A box's `z-index` and its number in the page. A box is painted over those of a lower rank."""
@@ -55,8 +45,8 @@ class Covers:
     def __bool__(self) -> bool:
         return bool(self._by_container)
 
-    def add(self, style: Style, number: int, parent: Layer) -> bool:
-        """Note an opaque box, and return whether all that it covers is known."""
+    def add(self, style: Style, number: int, parent: Layer) -> None:
+        """Note an opaque box, if it is known what it covers."""
         properties = style.properties
         is_in_box = parent.container != _PAGE and properties.keyword("position") == "absolute"
         is_whole = is_in_box and (geometry.fills_container(properties) or parent.is_container_inline)
@@ -66,14 +56,12 @@ class Covers:
         area_px = None
         if not is_whole:
             if width_px is None or height_px is None:
-                return False
+                return
             place = style.place
             area_px = (place.x_px, place.y_px, place.x_px + width_px, place.y_px + height_px)
         covers = self._by_container[parent.container]
-        if len(covers) >= _MAX_COVERS_IN_A_BOX:
-            return False
-        covers.append(_Cover(_rank(style, number), area_px))
-        return is_whole
+        if len(covers) < _MAX_COVERS_IN_A_BOX:
+            covers.append(_Cover(_rank(style, number), area_px))
 
     def layer(self, style: Style, number: int, parent: Layer) -> Layer:
         """Return the layer of an element, given the covers that are known."""
@@ -108,54 +96,6 @@ def is_cover(style: Style, name: str) -> bool:
     is_in_place = not properties.functions("transform") and not style.place.is_probably_outside
     is_opaque = is_picture or has_opaque_background(properties)
     return is_opaque and is_painted and is_in_place and geometry.is_larger_than_a_word(properties)
-
-
-def may_cover(style: Style, name: str, text: str, parent: Layer) -> bool:
-    """Return whether a box that begins with `text` is out of its place, and would hide any text that it lies on."""
-    properties = style.properties
-    if not geometry.is_out_of_flow(properties):
-        return hides_what_is_behind(style, name) and geometry.is_displaced(properties)
-    if _BLOCKS.search(text):
-        return True
-    if text.strip():
-        # Columns and menus have text too, but they are positioned on the page, which leaves room for them.
-        return parent.container != _PAGE and hides_what_is_behind(style, name)
-    is_large = geometry.is_larger_than_a_word(properties) or (has_thick_border(properties) and _is_wide(style))
-    return is_large and hides_what_is_behind(style, name)
-
-
-def is_moved(style: Style) -> bool:
-    """Return whether a box is somewhere that the flow has not kept free for it."""
-    return geometry.is_out_of_flow(style.properties) or geometry.is_displaced(style.properties)
-
-
-def is_behind_page(style: Style) -> bool:
-    """Return whether a box is painted before the ordinary ones, so that any of their backgrounds may cover it."""
-    return style.properties.keyword("position") not in ("", "static") and _rank(style, 0) < (0, 0)
-
-
-def hides_what_is_behind(style: Style, name: str) -> bool:
-    properties = style.properties
-    is_filled = name in _PICTURES or has_dense_background(properties) or has_thick_border(properties)
-    if not is_filled and not properties.functions("backdrop-filter"):
-        return False
-    is_painted = properties.keyword("visibility") in ("", "visible") and style.paint.opacity >= MIN_DENSE_ALPHA
-    is_on_page = style.place.scale > 0 and not style.place.is_outside and not style.place.is_probably_outside
-    return is_painted and is_on_page and _rank(style, 0) >= (0, 0)
-
-
-def grid_cell(style: Style) -> str:
-    """Return the cell of a grid to which a box is assigned, or an empty string if the grid chooses a free one."""
-    area, row, column = (style.properties.tokens(name) for name in ("grid-area", "grid-row", "grid-column"))
-    tokens = area or (row + column if row and column else ())
-    if any(values.keyword(token) in ("auto", "span") for token in tokens):
-        return ""
-    return " ".join(token.serialize() for token in tokens if token != "/")
-
-
-def _is_wide(style: Style) -> bool:
-    """Return whether a box is wider than the arrows that pages make of borders."""
-    return (style.properties.length_px("width", values.WINDOW_WIDTH_PX) or 0.0) > style.properties.fonts.own_px
 
 
 def _rank(style: Style, number: int) -> Rank:

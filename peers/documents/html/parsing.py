@@ -59,6 +59,10 @@ class Page(NamedTuple):
     has_quirks: bool
     """Whether browsers render it in quirks mode, as they do without a modern doctype."""
 
+    @property
+    def has_script(self) -> bool:
+        return self.tree.css_first("script:not([type*=json i]), body[onload]") is not None
+
 
 def parse_html(html: str) -> Page:
     """Parse a page, or raise RefusedError if it exceeds a limit."""

@@ -40,12 +40,19 @@ def is_blank(text: str) -> bool:
     return _BLANK.fullmatch(text) is not None
 
 
+def count_characters(text: str) -> int:
+    return sum(map(len, text.split()))
+
+
+def finished(raw_text: str) -> str:
+    return with_plain_fractions(raw_text.strip())
+
+
 class TextWriter:
     """Collects text. Gaps are only written between two pieces, so hidden and empty elements leave no trace."""
 
     def __init__(self) -> None:
         self.characters = 0
-        self.lines = 0
         self._buffers = [io.StringIO()]
         """The text, followed by that of each open superscript or subscript."""
         self._scripts = ""
@@ -62,6 +69,11 @@ class TextWriter:
     @property
     def pending_gap(self) -> Gap:
         return self._gap
+
+    @property
+    def position(self) -> int:
+        """The length of the text so far, without a superscript or subscript that is still open."""
+        return self._buffers[0].tell()
 
     def add_gap(self, gap: Gap) -> None:
         if gap > self._gap and not self._is_gap_fixed:
@@ -136,7 +148,6 @@ class TextWriter:
         self._buffers[-1].write(text)
 
         self.characters += len(text)
-        self.lines += self._gap >= Gap.LINE
         self._last_character = text[-1]
         self._gap = Gap.NONE
         self._is_gap_fixed = False
@@ -152,8 +163,12 @@ class TextWriter:
 
     def text(self) -> str:
         """Return all that was written."""
+        return finished(self.raw_text())
+
+    def raw_text(self) -> str:
+        """Return the text to which positions refer."""
         self._close_scripts(keep=0)
-        return with_plain_fractions(self._buffers[0].getvalue().strip())
+        return self._buffers[0].getvalue()
 
 
 def _gap_of(white_space: str) -> Gap:

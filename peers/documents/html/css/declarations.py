@@ -26,8 +26,6 @@ FONT_SIZE_KEYWORDS_PX = {
 }
 GLOBAL_KEYWORDS = ("inherit", "initial", "unset", "revert", "revert-layer")
 SIDES = ("top", "right", "bottom", "left")
-NOT_UNDERSTOOD = "not understood"
-"""Stands in for a property that can hide text, if its value is a function that browsers may know and we do not."""
 
 _DISPLAY_KEYWORDS = """
     none contents block inline inline-block flow flow-root list-item flex inline-flex grid inline-grid table
@@ -117,8 +115,7 @@ def expand(name: str, value: Value, has_quirks: bool) -> dict[str, Value]:
             continue
         lacks_unit = longhand in _LENGTH_PROPERTIES and part[0].type == "number" and part[0].value != 0
         if not _IS_VALID[longhand](part) or (lacks_unit and not has_quirks):
-            is_unknown_function = longhand in _HIDING_PROPERTIES and part[0].type == "function"
-            return {NOT_UNDERSTOOD: part} if is_unknown_function else {}
+            return {}
     return longhands
 
 
@@ -215,7 +212,6 @@ _MARGINS = tuple(f"margin-{side}" for side in SIDES)
 _PADDINGS = tuple(f"padding-{side}" for side in SIDES)
 _SIZES = ("width", "height", "min-width", "min-height", "max-width", "max-height")
 _LENGTH_PROPERTIES = frozenset((*SIDES, *_MARGINS, *_PADDINGS, *_SIZES, "font-size", "text-indent"))
-_HIDING_PROPERTIES = ("display", "visibility", "opacity", "font-size", "color", "background-color")
 
 _IS_VALID: dict[str, Callable[[Value], bool]] = {
     "display": _keywords(_DISPLAY_KEYWORDS),
@@ -225,7 +221,6 @@ _IS_VALID: dict[str, Callable[[Value], bool]] = {
     "float": _keywords("none left right inline-start inline-end"),
     "direction": _keywords("ltr rtl"),
     "letter-spacing": _length_or("normal"),
-    "-webkit-line-clamp": _length_or("none", lowest=1),
     "grid-template-rows": _is_anything,
     "flex-grow": _length_or("", lowest=0),
     "flex-basis": _length_or(f"{_SIZE_KEYWORDS} content", lowest=0),
@@ -251,8 +246,6 @@ _IS_VALID: dict[str, Callable[[Value], bool]] = {
     **dict.fromkeys(("font-family", "white-space", "unicode-bidi", "text-decoration-line"), _is_anything),
     **dict.fromkeys(("content", "list-style-type", "counter-reset", "counter-increment", "counter-set"), _is_anything),
     **dict.fromkeys(("animation-name", "animation-fill-mode", "flex-direction", "color-scheme"), _is_anything),
-    **dict.fromkeys(("border", "border-image", "outline-offset", "text-decoration-thickness"), _is_anything),
-    **dict.fromkeys(("mix-blend-mode", "backdrop-filter", "grid-area", "grid-row", "grid-column"), _is_anything),
 }
 _LONGHANDS: dict[str, tuple[str, ...]] = {
     "all": tuple(name for name in _IS_VALID if name not in ("direction", "unicode-bidi")),
@@ -278,9 +271,6 @@ _ALIASES = {
     "inset-block-end": "bottom",
     "margin-inline-start": "margin-left",
     "margin-block-start": "margin-top",
-    # Only the thickness of a border matters here, and not its side.
-    **dict.fromkeys(("border-width", "border-top", "border-bottom", "border-left", "border-right"), "border"),
-    "border-image-slice": "border-image",
     "-webkit-box-shadow": "box-shadow",
     "-webkit-mask": "mask-image",
     "-webkit-text-stroke-width": "-webkit-text-stroke",

@@ -36,6 +36,10 @@ span[epub|type~=pagebreak], span[role=doc-pagebreak], span.pagenum { display: no
 .katex-html, mjx-math { display: none !important }
 .katex-mathml, mjx-assistive-mml, .mwe-math-mathml-a11y { all: unset !important }
 annotation, annotation-xml, mphantom, semantics > :not(:first-child), maction > :not(:first-child) { display: none }
+/* Common libraries hide parts of a page until the reader scrolls to them. */
+[data-aos], [data-sal], .wow, .elementor-invisible, .et-waypoint, .wpb_animate_when_almost_visible {
+    opacity: 1 !important; visibility: inherit !important; transform: none !important
+}
 
 pre, listing, plaintext, textarea, xmp { white-space: pre }
 s, strike { text-decoration: line-through }

@@ -9,7 +9,7 @@ _INITIAL_STEPS = 2_000_000
 
 
 class Effort:
-    """Counts the steps that a document's styles take. A step is about one comparison of a selector with an element."""
+    """Counts the steps that a document's styles take. A step is about the work on one token of a value."""
 
     def __init__(self) -> None:
         self._steps_left = _INITIAL_STEPS

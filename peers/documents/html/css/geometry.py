@@ -18,12 +18,9 @@ _PROBABLY_FAR_PX = 500.0
 _FAR_RIGHT_PX = 4000.0
 _FAR_FORWARD_PX = 9000.0
 """A page can be scrolled to the right and down, so only a much larger offset is meant to hide."""
-_WORD_WIDTH_PX = 32
-_WORD_HEIGHT_PX = 12
 _MAX_SLIT_PX = 2.0
 """Nothing can be read through an opening of this size. Text for screen readers sits in one of a single pixel."""
 _MAX_SCALE = 1e6
-_MAX_CLAMPED_LINES = 1e6
 
 
 class Place(NamedTuple):
@@ -54,21 +51,6 @@ def is_out_of_flow(properties: Properties) -> bool:
 
 def has_offset(properties: Properties) -> bool:
     return any(properties.length_px(side, percent_of=1.0) is not None for side in SIDES)
-
-
-def is_displaced(properties: Properties) -> bool:
-    """Return whether a box is moved so far from its place in the flow that it may lie on a neighbour's word."""
-
-    def length_px(name: str) -> float:
-        return properties.length_px(name, percent_of=WINDOW_HEIGHT_PX) or 0.0
-
-    shift_x_px, shift_y_px = _translation_px(properties, WINDOW_WIDTH_PX, WINDOW_HEIGHT_PX)
-    if properties.keyword("position") == "relative":
-        shift_x_px += length_px("left") or -length_px("right")
-        shift_y_px += length_px("top") or -length_px("bottom")
-    reach_x_px = max(abs(shift_x_px), -length_px("margin-left"), -length_px("margin-right"))
-    reach_y_px = max(abs(shift_y_px), -length_px("margin-top"), -length_px("margin-bottom"))
-    return reach_x_px > _WORD_WIDTH_PX or reach_y_px >= _WORD_HEIGHT_PX
 
 
 def compute_place(properties: Properties, parent: Place) -> Place:
@@ -247,16 +229,6 @@ def _cuts_off(properties: Properties, overflow: str) -> bool:
     """Return whether content beyond the box along one axis cannot be reached, not even by scrolling."""
     is_contained = not properties.keywords("contain").isdisjoint(("paint", "strict", "content"))
     return is_contained or properties.keyword(overflow) in ("hidden", "clip")
-
-
-def cropping_size_px(properties: Properties) -> tuple[float | None, float | None]:
-    """Return the width and the height at which a box cuts off its content, each None if it does not."""
-    width_px = size_px(properties, "width") if _cuts_off(properties, "overflow-x") else None
-    height_px = size_px(properties, "height") if _cuts_off(properties, "overflow-y") else None
-    max_lines = next((token.value for token in properties.tokens("-webkit-line-clamp") if token.type == "number"), None)
-    if height_px is None and max_lines and _cuts_off(properties, "overflow-y"):
-        height_px = min(max_lines, _MAX_CLAMPED_LINES) * properties.fonts.own_px
-    return width_px, height_px
 
 
 def is_in_closed_row(properties: Properties, parent: Properties) -> bool:

@@ -11,7 +11,6 @@ from peers.documents.html.css.values import Token, Value
 _DARK_CANVAS = Colour.from_bytes(18, 18, 18)
 _MAX_FAINT_ALPHA = 0.04
 """Even black on white is below the threshold of contrast at this opacity."""
-MIN_DENSE_ALPHA = 0.75
 _MAX_SHADOW_TOKENS = 24
 _MIN_SHADOW_REACH_EM = 0.6
 
@@ -29,6 +28,14 @@ class Paint(NamedTuple):
     clipped_background: tuple[Colour, ...] = ()
     """A background that only shows in the shape of the letters."""
     opacity: float = 1.0
+    has_all_sheets: bool = True
+    """Whether all style sheets of the page have been read. One that is missing may set either colour."""
+    has_paired_colours: bool = False
+    """Whether one element has set both the colour and the background, so that they are meant to go together."""
+
+    @property
+    def is_certain(self) -> bool:
+        return not self.is_on_picture and (self.has_all_sheets or self.has_paired_colours)
 
     @property
     def is_transparent(self) -> bool:
@@ -42,7 +49,7 @@ class Paint(NamedTuple):
 
 def compute_paint(properties: Properties, parent: Paint, name: str) -> Paint:
     if name == "html" and properties.keywords("color-scheme") - {"only"} == {"dark"}:
-        parent = Paint(WHITE, (WHITE,), (_DARK_CANVAS,))
+        parent = parent._replace(colour=WHITE, backgrounds=(_DARK_CANVAS,))
     colour = parent.colour
     if "color" in properties.own:
         colour = _colours(properties.tokens("color"), parent.colour)[0]
@@ -65,7 +72,12 @@ def compute_paint(properties: Properties, parent: Paint, name: str) -> Paint:
 
     inks = (*_inks(properties, colour), *clipped_background)
     opacity = parent.opacity * _own_opacity(properties)
-    return Paint(colour, inks, backgrounds, is_on_picture, clipped_background, opacity)
+    is_paired = parent.has_paired_colours
+    if "color" in properties.own or fill:
+        is_paired = "color" in properties.own and has_opaque_background(properties) and name not in ("html", "body")
+    return Paint(
+        colour, inks, backgrounds, is_on_picture, clipped_background, opacity, parent.has_all_sheets, is_paired
+    )
 
 
 def has_picture(properties: Properties) -> bool:
@@ -75,13 +87,6 @@ def has_picture(properties: Properties) -> bool:
 
 def has_opaque_background(properties: Properties) -> bool:
     return any(colour.alpha > 0.9 for colour in _colours(properties.tokens("background-color"), BLACK))
-
-
-def has_dense_background(properties: Properties) -> bool:
-    """Return whether a background has an image, or a colour that lets little show through."""
-    colours = _colours(properties.tokens("background-color"), BLACK)
-    has_image = any(map(is_image, properties.tokens("background-image")))
-    return has_image or any(colour.alpha >= MIN_DENSE_ALPHA for colour in colours)
 
 
 def _inset_shadow(properties: Properties, colour: Colour) -> list[Colour]:

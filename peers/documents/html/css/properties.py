@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from peers.documents.html.css import values
-from peers.documents.html.css.declarations import NOT_UNDERSTOOD, parse_value
+from peers.documents.html.css.declarations import parse_value
 from peers.documents.html.css.values import FontSizes, Token, Value
 
 _INHERITED = {
@@ -22,7 +22,6 @@ _INHERITED = {
     "-webkit-text-fill-color": "currentcolor",
     "-webkit-text-security": "none",
     "-webkit-text-stroke": "0",
-    NOT_UNDERSTOOD: "",
 }
 """The properties that pass from parent to child, with their initial values."""
 _INITIAL_VALUES = {name: parse_value(css) for name, css in _INHERITED.items()}

@@ -1,7 +1,7 @@
 """Collects the rules that apply to a page on a desktop screen, from its <style> elements and its linked sheets."""
 
+import functools
 import re
-from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -11,23 +11,19 @@ import tinycss2
 from tinycss2.bytes import decode_stylesheet_bytes
 
 from peers.documents.archive import resolve_link
-from peers.documents.html import remarks
 from peers.documents.html.css import conditions, values
 from peers.documents.html.css.declarations import Block, parse_value, read_block, without_embedded_data
-from peers.documents.html.css.effort import Effort
+from peers.documents.html.css.effort import Effort, check_css_size
 from peers.documents.html.css.selectors import Selector, compile_selector
-from peers.documents.html.css.style import hides_text
 from peers.documents.html.css.values import Token, Value
 from peers.documents.html.parsing import Page
-from peers.documents.remarks import Remark
 
 _MAX_IMPORT_DEPTH = 8
+_MAX_CACHED_SHEETS = 64
 _FONT_SERVICES = re.compile(r"(?:https?:)?//(?:fonts\.googleapis\.com|fonts\.bunny\.net|use\.typekit\.net)/")
 """Their style sheets only define fonts."""
 _FOREIGN_PSEUDO_SELECTOR = re.compile(r":-(?:moz|ms|o)-", re.IGNORECASE)
 """Other browsers drop the whole rule, which is how authors address just one."""
-_OTHER_PSEUDO_ELEMENT = re.compile(r"::(?!before|after|marker|first-l|details-content)", re.IGNORECASE)
-"""Scroll bars, selections and the like have no text of the page."""
 
 
 class Rule(NamedTuple):
@@ -36,8 +32,6 @@ class Rule(NamedTuple):
     selector: Selector
     block: Block
     layer: tuple[str, ...]
-    is_certain: bool
-    """An uncertain rule is not applied. It is only kept if it hides text, to count the elements that it may concern."""
 
 
 class _Import(NamedTuple):
@@ -55,9 +49,17 @@ class Sheet:
     """The cascade layers, in the order in which they are mentioned."""
     last_frames: dict[str, Block] = field(default_factory=dict[str, Block])
     """The state in which each animation ends, by its name."""
-    unparsed_hiding_rules: int = 0
-    font_faces: int = 0
-    """The number of fonts for which the sheet names a source."""
+    characters: int = 0
+    """Its size without embedded pictures, once its nested selectors are written out."""
+
+
+class PageSheets(NamedTuple):
+    """The style sheets of a page."""
+
+    found: list[tuple[Sheet, tuple[str, ...]]]
+    """In the order of the cascade, each with the layer into which it is imported."""
+    missing: list[str]
+    """The links to those that cannot be read."""
 
 
 class _Context(NamedTuple):
@@ -65,7 +67,6 @@ class _Context(NamedTuple):
 
     selectors: str = ""
     layer: tuple[str, ...] = ()
-    is_certain: bool = True
 
 
 class Sheets:
@@ -78,28 +79,24 @@ class Sheets:
         self._files: dict[str, str | None] = {}
         self._parsed: dict[tuple[str, bool], Sheet] = {}
 
-    def of_page(self, page: Page, folder: str, counts: Counter[Remark]) -> list[tuple[Sheet, tuple[str, ...]]]:
-        """Return a page's sheets in the order of the cascade, each with the layer into which it is imported."""
-        found: list[tuple[Sheet, tuple[str, ...]]] = []
+    def of_page(self, page: Page, folder: str) -> PageSheets:
+        """Return the sheets of a page whose links are relative to `folder`."""
+        sheets = PageSheets([], [])
 
         def add_sheet(css: str, sheet_folder: str, layer: tuple[str, ...], importers: tuple[str, ...]) -> None:
             sheet = self._parse(css, page.has_quirks)
-            if sheet.unparsed_hiding_rules:
-                counts[remarks.RULE_NOT_APPLIED] += sheet.unparsed_hiding_rules
-            if sheet.font_faces:
-                counts[remarks.FONT_NOT_DRAWN] += sheet.font_faces
             for imported in sheet.imports:
                 add_link(imported.link, sheet_folder, layer + imported.layer, importers)
-            found.append((sheet, layer))
+            sheets.found.append((sheet, layer))
 
         def add_link(link: str, link_folder: str, layer: tuple[str, ...], importers: tuple[str, ...]) -> None:
             self.effort.spend(100)
-            path = resolve_link(link_folder, re.split("[?#]", link, maxsplit=1)[0])
+            path = resolve_link(link_folder, re.split("[?#]", link, maxsplit=1)[0].replace("\\", "/"))
             if path in importers or _FONT_SERVICES.match(link):
                 return
             css = _embedded_sheet(link) or self._read(path)
             if css is None or len(importers) > _MAX_IMPORT_DEPTH:
-                counts[remarks.SHEET_NOT_READ] += 1
+                sheets.missing.append(link)
             else:
                 add_sheet(css, path.rpartition("/")[0], layer, (*importers, path))
 
@@ -108,7 +105,7 @@ class Sheets:
                 add_link(link, folder, (), ())
             else:
                 add_sheet(css, folder, (), ())
-        return found
+        return sheets
 
     def _read(self, path: str) -> str | None:
         if path not in self._files:
@@ -118,7 +115,9 @@ class Sheets:
 
     def _parse(self, css: str, has_quirks: bool) -> Sheet:
         if (css, has_quirks) not in self._parsed:
-            self._parsed[css, has_quirks] = parse_sheet(css, has_quirks, self.effort)
+            sheet = parse_sheet(without_embedded_data(css), has_quirks)
+            self.effort.add_sheet(sheet.characters)
+            self._parsed[css, has_quirks] = sheet
         return self._parsed[css, has_quirks]
 
 
@@ -132,11 +131,11 @@ def _sources(page: Page) -> Iterator[tuple[str, str]]:
             yield "", link[1]
 
     preferred_title = ""
-    for node in page.tree.css("style, link[rel~=stylesheet i][href]"):
+    for node in page.tree.css("style, link[rel~=stylesheet i][href], link[rel][as=style i][onload][href]"):
         attributes = {name: value or "" for name, value in node.attributes.items()}
         is_css = attributes.get("type", "").partition(";")[0].strip().lower() in ("", "text/css", "text/x-oeb1-css")
         is_off = node.tag == "link" and ("disabled" in attributes or "alternate" in attributes["rel"].lower().split())
-        # Pages load a sheet for "print", and switch it on once it has arrived.
+        # Pages load a sheet for "print" or in advance, and switch it on once it has arrived.
         is_for_screen = "onload" in attributes or conditions.media_matches(parse_value(attributes.get("media", "")))
         if not is_css or is_off or not is_for_screen:
             continue
@@ -160,19 +159,18 @@ def _decode(data: bytes) -> str:
     return text
 
 
-def parse_sheet(css: str, has_quirks: bool, effort: Effort) -> Sheet:
-    css = without_embedded_data(css)
-    effort.add_sheet(len(css))
-    parser = _SheetParser(has_quirks, effort)
+@functools.lru_cache(_MAX_CACHED_SHEETS)  # the pages of a site share their sheets
+def parse_sheet(css: str, has_quirks: bool) -> Sheet:
+    check_css_size(len(css))
+    parser = _SheetParser(Sheet(characters=len(css)), has_quirks)
     parser.add_rules(tinycss2.parse_stylesheet(css, skip_comments=True, skip_whitespace=True), _Context())
     return parser.sheet
 
 
 class _SheetParser:
-    def __init__(self, has_quirks: bool, effort: Effort) -> None:
-        self.sheet = Sheet()
+    def __init__(self, sheet: Sheet, has_quirks: bool) -> None:
+        self.sheet = sheet
         self._has_quirks = has_quirks
-        self._effort = effort
         self._namespaces: dict[str, str] = {}
 
     def add_rules(self, nodes: list[Token], context: _Context) -> None:
@@ -195,7 +193,8 @@ class _SheetParser:
             selector = tinycss2.serialize(tokens).strip()
             if "&" not in selector:
                 selector = f"& {selector}"
-            self._effort.add_sheet(len(outer) * selector.count("&"))
+            self.sheet.characters += len(outer) * selector.count("&")
+            check_css_size(self.sheet.characters)
             selectors.append(selector.replace("&", f":is({outer})"))
         return ",".join(selectors)
 
@@ -203,17 +202,9 @@ class _SheetParser:
         if _FOREIGN_PSEUDO_SELECTOR.search(context.selectors):
             return
         for tokens in values.split(tinycss2.parse_component_value_list(context.selectors, skip_comments=True)):
-            if "::" in context.selectors and _OTHER_PSEUDO_ELEMENT.search(tinycss2.serialize(tokens)):
-                continue
             selector = compile_selector(_stripped(tokens), self._namespaces)
-            if selector is None:
-                self.sheet.unparsed_hiding_rules += hides_text(block)
-                continue
-
-            is_generated = selector.pseudo_element in ("before", "after", "marker")
-            is_certain = context.is_certain and selector.is_understood and (is_generated or not selector.pseudo_element)
-            if is_certain or (not is_generated and hides_text(block)):
-                self.sheet.rules.append(Rule(selector, block, context.layer, is_certain))
+            if selector is not None:
+                self.sheet.rules.append(Rule(selector, block, context.layer))
 
     def _add_at_rule(self, rule: Token, context: _Context) -> None:
         prelude = values.significant(rule.prelude)
@@ -222,15 +213,10 @@ class _SheetParser:
                 self.add_rules(_content(rule), context)
             case "supports" if conditions.is_supported(prelude):
                 self.add_rules(_content(rule), context)
-            case "container" | "scope":
-                self.add_rules(_content(rule), context._replace(is_certain=False))
             case "layer":
                 layers = [context.layer + self._layer_name(name) for name in values.split(prelude)]
                 self.sheet.layers += layers
                 self.add_rules(_content(rule), context._replace(layer=layers[0]))
-            case "font-face":
-                # Word and Outlook describe installed fonts in such rules, without any source.
-                self.sheet.font_faces += any(values.keyword(token) == "src" for token in rule.content or ())
             case "import" if prelude:
                 self._add_import(prelude)
             case "namespace" if prelude and prelude[0].type == "ident":

@@ -7,14 +7,12 @@ from enum import Enum, auto
 from peers.documents.colours import BLACK, Colour, is_legible_size, is_placeholder_font
 from peers.documents.html import remarks
 from peers.documents.html.css import geometry, values
-from peers.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX, NOT_UNDERSTOOD, Block
-from peers.documents.html.css.effects import may_obscure_text
-from peers.documents.html.css.effort import Effort
+from peers.documents.html.css.declarations import FONT_SIZE_KEYWORDS_PX
 from peers.documents.html.css.geometry import Place
 from peers.documents.html.css.paint import Paint, compute_paint, has_opaque_background, is_illegibly_blurred
 from peers.documents.html.css.properties import Properties
 from peers.documents.html.css.values import PT_PER_PX, FontSizes, Value
-from peers.documents.html.css.variables import Variables, resolve
+from peers.documents.html.css.variables import Variables
 from peers.documents.notation import is_symbol_font
 from peers.documents.remarks import Remark
 
@@ -59,8 +57,6 @@ class Style:
     content_remark: Remark | None = None
     """Set if all text inside is left out, although some readers may see it."""
     is_indented_away: bool = False
-    may_be_obscured: bool = False
-    """Whether an effect of the element or of an ancestor may make the text illegible."""
 
     scripts: str = ""
     """A "^" for each raised and a "_" for each lowered element that encloses the text."""
@@ -100,9 +96,6 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
     if display is not Display.INLINE:
         is_indented_away = geometry.is_indented_away(properties)
     hides_own_text, remark = _judge_text(properties, paint, place, content_remark, is_indented_away)
-    may_be_obscured = parent.may_be_obscured or may_obscure_text(properties)
-    if may_be_obscured and not hides_own_text:
-        remark = remark or remarks.MAYBE_OBSCURED
 
     return Style(
         properties=properties,
@@ -116,19 +109,10 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
         remark=remark,
         content_remark=content_remark,
         is_indented_away=is_indented_away,
-        may_be_obscured=may_be_obscured,
         scripts=_scripts(properties, display, parent, name),
         symbol_font=_symbol_font(properties) if "font-family" in properties.own else parent.symbol_font,
         is_apart=_is_apart(properties, parent),
     )
-
-
-def hides_text(block: Block) -> bool:
-    """Return whether some declarations would hide the text of a plain block on a plain page."""
-    properties, variables = resolve(block.normal | block.important, {}, False, Effort())
-    style = compute_style(properties, variables, Style(), "div")
-    is_hidden = style.hides_content or style.hides_own_text or geometry.is_indented_away(style.properties)
-    return is_hidden and style.remark is not remarks.STRUCK_OUT
 
 
 def _judge_text(
@@ -152,9 +136,9 @@ def _judge_text(
     if place.is_probably_outside or is_indented_away or is_overprinted or is_placeholder:
         return True, remarks.PROBABLY_HIDDEN
     if paint.has_contrast:
-        return False, remarks.RULE_NOT_APPLIED if properties.tokens(NOT_UNDERSTOOD) else None
-    if paint.is_on_picture:
-        return False, remarks.ON_PICTURE
+        return False, None
+    if not paint.is_certain:
+        return False, remarks.MAYBE_SAME_COLOUR
     return True, remarks.SAME_COLOUR
 
 

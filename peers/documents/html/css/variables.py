@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 import tinycss2
 
 from peers.documents.html.css import values
-from peers.documents.html.css.declarations import NOT_UNDERSTOOD, Declarations, Deferred, expand, parse_value
+from peers.documents.html.css.declarations import Declarations, Deferred, expand, parse_value
 from peers.documents.html.css.effort import Effort
 from peers.documents.html.css.values import Token, Value
 
@@ -33,7 +33,8 @@ def resolve(
             text = resolver.substitute(value.tokens) or ""
             effort.spend(len(text) // _CHARACTERS_PER_STEP)
             longhands = expand(value.name, parse_value(text), has_quirks)
-            properties |= {key: longhands[key] for key in (name, NOT_UNDERSTOOD) if key in longhands}
+            if name in longhands:
+                properties[name] = longhands[name]
         else:
             properties[name] = value
 

@@ -7,6 +7,7 @@ from peers.documents import epub
 from peers.documents.html import remarks
 from peers.documents.remarks import Remark
 from tests.unit.peers.data.sample_documents import make_zip
+from tests.unit.peers.documents.html.pages import ARTICLE, BOILERPLATE, PARAGRAPHS, site_page
 
 
 def read_book(chapters: dict[str, str], other_files: dict[str, str] | None = None) -> tuple[str, set[Remark]]:
@@ -45,10 +46,16 @@ def test_linked_and_imported_sheets_apply_to_the_chapters_that_link_them() -> No
     assert found == set()
 
 
-def test_a_sheet_outside_the_book_gets_a_remark() -> None:
-    chapter = '<link rel="stylesheet" href="https://example.org/a.css"/><p>A</p>'
+def test_a_sheet_outside_the_book_changes_no_colours() -> None:
+    chapter = '<link rel="stylesheet" href="https://example.org/a.css"/><p>A</p><p style="color: white">secret</p>'
 
-    assert read_book({"one": chapter}) == ("A", {remarks.SHEET_NOT_READ})
+    assert read_book({"one": chapter}) == ("A", {remarks.SAME_COLOUR})
+
+
+def test_a_chapter_that_resembles_a_web_page_keeps_its_whole_text() -> None:
+    text, _ = read_book({"one": site_page(ARTICLE)})
+
+    assert all(passage in text for passage in (*PARAGRAPHS, *BOILERPLATE))
 
 
 def test_a_page_outside_the_reading_order_is_read_last_if_a_visible_link_leads_to_it() -> None:

@@ -62,6 +62,22 @@ def test_a_copy_with_documents_is_packed_again_and_loses_their_old_text(
     assert read_manifest(copy).digest != old_digest  # so the peer's position in the old text is not used
 
 
+def test_copies_of_a_page_are_made_again_only_if_a_style_sheet_changes(tmp_path: Path) -> None:
+    page = b"<link rel=stylesheet href=a.css><h1>draft</h1><p>" + BOOK
+    data = write_data_folder(tmp_path / "data", {"a.html": page, "a.css": b""}, patterns=["*.html"])
+    files = [DataFile(path=bytes(data / "a.html"), depth=1)]
+    pack(data, tmp_path / "state")
+    (old_copy,) = as_text_files(files, tmp_path)
+    assert "draft" in old_copy.read_text()
+    assert pack(data, tmp_path / "state")[1] == 0
+
+    (data / "a.css").write_text("h1 { display: none }")
+
+    (new_copy,) = as_text_files(files, tmp_path)
+    assert "draft" not in new_copy.read_text()
+    assert pack(data, tmp_path / "state")[1] > 0
+
+
 def test_a_copy_without_documents_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_data_folder(tmp_path / "data", {"b.txt": BOOK, "unlabelled.html": b"<p>a"}, patterns=["*.txt"])
     with monkeypatch.context() as earlier_release:

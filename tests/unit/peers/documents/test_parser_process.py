@@ -24,6 +24,7 @@ from tests.long import LAB, LONG
 from tests.paths import ROOT
 from tests.processes.commands import is_alive, wait_for
 from tests.unit.peers.data.sample_documents import docx_paragraph, make_docx, make_mbox, make_pdf
+from tests.unit.peers.documents.html.pages import ARTICLE, PARAGRAPHS, site_page
 from tests.unit.peers.documents.parser_faults import FAULTY_WORKER, faulty_parser, make_plain_mail  # noqa: F401
 from tests.unit.sandbox.launch import SandboxResult, build_node_command
 
@@ -178,7 +179,7 @@ from swarm.errors import DataError
 process.COMMAND = (sys.executable, "-P", sys.argv[1])
 for name in sys.argv[2:]:
     try:
-        print(b"".join(part for part, _ in parts_of(DataFile(path=name.encode()))), file=sys.stderr)
+        print(b"".join(part for part, _ in parts_of(DataFile(path=name.encode(), depth=1))), file=sys.stderr)
     except DataError as error:
         print(error, file=sys.stderr)
 """
@@ -218,7 +219,9 @@ def test_documents_are_read_and_a_crash_is_survived_in_the_sandbox(tmp_path: Pat
         "b.html": b"<p>crash",
         "c.docx": make_docx(docx_paragraph("At nine.")),
         "d.mbox": make_mbox(make_plain_mail("Daily.")),
+        "e.html": site_page(f"<link rel=stylesheet href=e.css>{ARTICLE}<h2>secret</h2>{ARTICLE}").encode(),
     }
+    (data / "e.css").write_text("h2 { display: none }")
     for name, content in files.items():
         (data / name).write_bytes(content)
     command = [sys.executable, "-P", "-c", READ_FILES, str(FAULTY_WORKER), *(str(data / name) for name in files)]
@@ -228,6 +231,7 @@ def test_documents_are_read_and_a_crash_is_survived_in_the_sandbox(tmp_path: Pat
     output = subprocess.run(node, capture_output=True, check=True).stdout
 
     result = SandboxResult(**json.loads(output.splitlines()[1]))
-    pdf, crash, docx, mail = result.stderr.splitlines()
+    pdf, crash, docx, mail, page = result.stderr.splitlines()
     assert [pdf, docx, mail] == [r"b'The ferry leaves.\n'", r"b'At nine.\n'", r"b'Ferry\n\nDaily.\n'"]
     assert "b.html: it crashes its parser" in crash
+    assert page == str(("\n\n".join(2 * PARAGRAPHS) + "\n").encode())

@@ -179,6 +179,11 @@ PAGE = """<main lang=de-CH><h1>A</h1><p id=b class="x y:z" data-k="One two">B</p
         ("p:first-of-type, i:only-child { display: none }", "AC"),
         ("main > :has(> i), h1:has(+ .x) { display: none }", "BC"),
         ("p:lang(de) { display: none }", "AD"),
+        ("p:lang(en), p:dir(rtl), h1:dir(ltr) { display: none }", "BCD"),
+        (":scope p:defined:not(:focus-within, :visited) { display: none }", "AD"),
+        ('p:not([data-k="a:b|c"]):nth-child(2n+1) { display: none }', "ABD"),
+        ("*|h1, [*|data-k] { display: none }", "CD"),
+        ("div > ::before { content: 'E' } h1:AFTER { content: 'F' }", "AFBCED"),
         ("p { display: none } main:hover p { display: block }", "AD"),
         ("p:not(:target) { display: none }", "AD"),
         ("#b { display: block } main p.x { display: none }", "ABCD"),
@@ -251,16 +256,7 @@ def test_markup_that_is_not_shown_is_left_out(markup: str) -> None:
         ("<iframe srcdoc=secret></iframe>", remarks.EMBEDDED),
         ("<div><template shadowrootmode=open>a</template>secret</div>", remarks.EMBEDDED),
         ("<div style='opacity:0'>secret until it scrolls in</div><script src=a.js></script>", remarks.SHOWN_BY_SCRIPT),
-        ("<link rel=STYLESHEET href=site.css>", remarks.SHEET_NOT_READ),
-        ("<style>@import url(site.css);</style>", remarks.SHEET_NOT_READ),
-        ("<style>p:future-thing { display: none }</style>", remarks.RULE_NOT_APPLIED),
-        ("<style>col || p { display: none }</style>", remarks.RULE_NOT_APPLIED),
-        ("<style>@container (width > 1px) { p { display: none } }</style>", remarks.RULE_NOT_APPLIED),
-        ("<style>p::first-line { color: transparent }</style>", remarks.RULE_NOT_APPLIED),
-        ("<body style='color:rgb(from white r g b)'>", remarks.RULE_NOT_APPLIED),
-        ("<body text=white background=night.png>", remarks.ON_PICTURE),
-        ("<div style='position:absolute; width:9em; height:1em; background:#000'></div>", remarks.MAYBE_COVERED),
-        ("<div style='width:1em; height:1em; overflow:hidden'>", remarks.MAYBE_CROPPED),
+        ("<body text=white background=night.png>", remarks.MAYBE_SAME_COLOUR),
     ],
 )
 def test_a_doubtful_page_gets_a_remark(markup: str, remark: Remark) -> None:
@@ -290,7 +286,7 @@ def test_text_that_is_placed_under_a_box_is_left_out() -> None:
     css = "div { position: absolute; left: 90px } .cover { top: 50px; width: 200px; height: 30px; background: black }"
     page = "<div style='top:55px'>secret</div><div style='top:90px'>Shown</div><div class=cover></div>"
 
-    assert read_page(page, css) == ("Shown", {remarks.COVERED, remarks.MAYBE_COVERED})
+    assert read_page(page, css) == ("Shown", {remarks.COVERED})
 
 
 @pytest.mark.parametrize(
@@ -327,24 +323,11 @@ def test_the_comments_in_a_page_from_word_are_left_out() -> None:
     assert read_page(page) == ("Shown", {remarks.PROBABLY_HIDDEN})
 
 
-def test_a_collapsed_column_is_named() -> None:
-    page = "<table><col style='visibility:collapse'><col><tr><td>a<td>b</table>"
-
-    assert read_page(page) == ("a\tb", {remarks.RULE_NOT_APPLIED})
-
-
 def test_the_closed_panel_of_an_accordion_is_left_out() -> None:
     css = "section { display: grid; grid-template-rows: 0fr } .open { grid-template-rows: 1fr } p { overflow: hidden }"
     page = "<section class=open><p>Shown</p></section><section><p>secret</p></section>"
 
     assert read_page(page, css) == ("Shown", {remarks.PROBABLY_HIDDEN})
-
-
-def test_lines_beyond_a_clamp_are_named() -> None:
-    css = "div { display: -webkit-box; -webkit-line-clamp: 2; overflow: hidden }"
-
-    assert read_page("<div>a<br>b</div>", css) == ("a\nb", set())
-    assert read_page("<div>a<br>b<br>c</div>", css) == ("a\nb\nc", {remarks.MAYBE_CROPPED})
 
 
 @pytest.mark.parametrize("style", ["flex:0 0 0", "flex:0", "flex:0 1 0px", "flex-basis:0"])
@@ -373,13 +356,15 @@ def test_a_flex_item_with_room_stays(style: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("script", "is_named"),
+    "markup",
     [
-        ("<script>document.querySelector('p').hidden = true</script>", True),
-        ("<script src=site.js></script>", True),
-        ("<script>var visits = 1</script>", False),
-        ('<script type="application/ld+json">{"class": "article"}</script>', False),
+        "<script src=site.js></script>",
+        "<link rel=stylesheet href=site.css><style>@import url(more.css);</style>",
+        "<style>@font-face { font-family: Own; src: url(own.woff2) }</style>",
+        "<style>p:future-thing, col || p { display: none }</style>",
+        "<div style='position:absolute; width:9em; height:1em; background:#000'></div>",
+        "<div style='margin-top:-3em; clip-path:inset(0 0 5% 0)'>",
     ],
 )
-def test_page_is_named_if_a_script_may_hide_its_text(script: str, is_named: bool) -> None:
-    assert read_page(f"<p>text</p>{script}") == ("text", {remarks.SCRIPT_NOT_RUN} if is_named else set())
+def test_what_most_pages_have_causes_no_remark(markup: str) -> None:
+    assert read_page(f"{markup}<p>Shown</p>") == ("Shown", set())
