@@ -91,8 +91,10 @@ def _main_text(page: Page, rendering: Rendering, counts: Counter[Remark]) -> str
     # Where much is in doubt, the real article may be missing, and something else was taken for it.
     is_much = sum(doubt.characters for doubt in rendering.doubts) > len(text)
     for doubt in rendering.doubts:
-        is_near = is_much or spans[0].start <= doubt.position <= spans[-1].stop
-        if is_near and doubt.characters >= _MIN_NOTABLE_CHARACTERS:
+        is_inside = spans[0].start <= doubt.position <= spans[-1].stop
+        is_long = doubt.characters >= _MIN_NOTABLE_CHARACTERS
+        may_be_secret = is_inside and doubt.remark is remarks.MAYBE_SAME_COLOUR
+        if may_be_secret or (is_long and (is_inside or is_much)):
             counts[doubt.remark] += 1
     return text
 

@@ -49,6 +49,7 @@ class _Line:
     place: _Place = _Place()  # noqa: RUF009 - immutable
     characters: int = 0
     link_characters: int = 0
+    """Those in links to other pages."""
 
     @property
     def is_link(self) -> bool:

@@ -202,7 +202,7 @@ class _SheetParser:
         if _FOREIGN_PSEUDO_SELECTOR.search(context.selectors):
             return
         for tokens in values.split(tinycss2.parse_component_value_list(context.selectors, skip_comments=True)):
-            selector = compile_selector(_stripped(tokens), self._namespaces)
+            selector = compile_selector(tokens, self._namespaces)
             if selector is not None:
                 self.sheet.rules.append(Rule(selector, block, context.layer))
 
@@ -255,13 +255,6 @@ class _SheetParser:
 
 def _content(rule: Token) -> list[Token]:
     return tinycss2.parse_blocks_contents(rule.content or [], skip_comments=True, skip_whitespace=True)
-
-
-def _stripped(tokens: Value) -> Value:
-    """Drop the space before a comma. Spaces elsewhere in a selector are combinators."""
-    while tokens and tokens[-1].type == "whitespace":
-        tokens = tokens[:-1]
-    return tokens
 
 
 def _address(token: Token) -> str:

@@ -72,6 +72,8 @@ class Style:
 def compute_style(declared: Mapping[str, Value], variables: Variables, parent: Style, name: str) -> Style:
     """Return the style of the element `name` from the declarations that have won the cascade."""
     properties = Properties(declared, parent.properties)
+    if _is_plain(properties) and _is_plain(parent.properties) and variables is parent.variables and not parent.is_apart:
+        return parent  # so that the descendants of nested blocks share their styles too
     properties.fonts = _font_sizes(properties, parent.properties.fonts, name)
     display = _display(properties, parent)
     paint = compute_paint(properties, parent.paint, name)
@@ -113,6 +115,10 @@ def compute_style(declared: Mapping[str, Value], variables: Variables, parent: S
         symbol_font=_symbol_font(properties) if "font-family" in properties.own else parent.symbol_font,
         is_apart=_is_apart(properties, parent),
     )
+
+
+def _is_plain(properties: Properties) -> bool:
+    return properties.own == {"display"} and properties.keywords("display") == {"block"}
 
 
 def _judge_text(

@@ -92,6 +92,14 @@ def test_only_a_passage_that_the_article_loses_causes_a_remark() -> None:
     assert read_page(site_page(f"{ARTICLE}<s>9.99</s>{ARTICLE}"))[1] == set()
 
 
+def test_even_a_word_that_may_be_invisible_causes_a_remark_if_it_is_learnt() -> None:
+    link = "<link rel=stylesheet href=missing.css>"
+    white = "<p style='color: white'>Erika</p>"
+
+    assert read_page(link + site_page(ARTICLE + white + ARTICLE))[1] == {remarks.MAYBE_SAME_COLOUR}
+    assert read_page(link + site_page(ARTICLE) + f"<footer>{white}</footer>") == (ARTICLE_TEXT, set())
+
+
 def test_a_page_that_loses_its_whole_article_gets_a_remark() -> None:
     assert read_page(site_page(ARTICLE), "article { color: white }")[1] == {remarks.SAME_COLOUR}
     assert read_page(site_page(ARTICLE) + "<script></script>", "article { opacity: 0 }")[1] == {remarks.SHOWN_BY_SCRIPT}

@@ -9,6 +9,7 @@ from peers.documents.encodings import UNKNOWN_ENCODING
 from peers.documents.mail import body, reader, transfer
 from peers.documents.mail.selection import BROKEN_HEADERS
 from peers.documents.mail.transfer import DAMAGED_BASE64
+from tests.unit.peers.documents.html.pages import ARTICLE, BOILERPLATE, PARAGRAPHS, site_page
 from tests.unit.peers.documents.mail.samples import (
     BODY,
     TEXT,
@@ -178,3 +179,9 @@ def test_a_long_text_comes_in_several_documents_with_all_its_words(
     assert len(result.texts) > 5
     assert " ".join(result.texts).split() == ["Ferry", *text.split()]
     assert result.counts == {}
+
+
+def test_a_mail_that_resembles_a_web_page_keeps_its_whole_text() -> None:
+    (text,) = read(make_mail("Content-Type: text/html", site_page(ARTICLE))).texts
+
+    assert all(passage in text for passage in (*PARAGRAPHS, *BOILERPLATE))
