@@ -132,14 +132,15 @@ def _article_lines(lines: list[_Line], extract: str) -> list[_Line]:
     boxes = {lines[number].place.box for number in found}
     headlines = [number for number in range(found[0] + 1) if "h1" in lines[number].place.names]
     opening = range(headlines[-1] if headlines else found[0], found[:3][-1] + 1)
-    # A page with code is usually a manual, whose notes and warnings have boxes of their own.
-    is_manual = any("pre" in line.place.names for line in lines[found[0] : found[-1]])
+    inside = range(found[0], found[-1])
 
     kept = {opening.start, *found}
+    if any("pre" in lines[number].place.names for number in inside):
+        kept.update(inside)  # a page with code is usually a manual, whose notes and references all belong to it
     for number, line in enumerate(lines):
         is_lead = number in opening and line.characters >= _MIN_PROSE_CHARACTERS and "figure" not in line.place.names
-        is_inset = found[0] < number < found[-1] and (is_manual or not line.place.names.isdisjoint(("table", "dl")))
-        belongs = is_lead or is_inset or line.place.box in boxes
+        is_table = number in inside and not line.place.names.isdisjoint(("table", "dl"))
+        belongs = is_lead or is_table or line.place.box in boxes
         if (belongs and not line.is_link) or _without_spaces(line.text) in short_lines:
             kept.add(number)
     return [lines[number] for number in sorted(kept)]
