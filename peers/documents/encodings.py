@@ -95,7 +95,8 @@ def decode(data: bytes, declared: str, encoding: str, counts: Counter[Remark]) -
     is_declared = label not in _EMPTY_LABELS
     codec = _find_codec(label) if is_declared else ""
     if codec.startswith(("utf-16", "utf-32")):
-        return _decode_declared(data, _with_byte_order(data, codec), counts)
+        codec = "utf-8" if _was_converted_to_utf8(data) else _with_byte_order(data, codec)
+        return _decode_declared(data, codec, counts)
     if data.isascii():
         return _decode_seven_bit(data, codec, counts)
 
@@ -131,6 +132,11 @@ def _find_codec(label: str) -> str:
     else:
         return ""
     return _WIDER_CODECS.get(codec, codec)
+
+
+def _was_converted_to_utf8(data: bytes) -> bool:
+    """Return whether lines that are labelled as UTF-16 lack its zeros, as those of a converted file of mail do."""
+    return data.endswith(b"\n") and b"\0" not in data and "\ufffd" not in data.decode("utf-8", "replace")
 
 
 def _with_byte_order(data: bytes, codec: str) -> str:

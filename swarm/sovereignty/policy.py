@@ -80,7 +80,7 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     field: str = "text"
     """The field or column that holds the text, in formats with rows such as JSON lines or CSV."""
     encoding: str = ""
-    """The text encoding, such as "cp1252". If it is empty, text must be UTF-8 or have a byte-order mark."""
+    """The encoding, such as "cp1252", of those files that are not UTF-8 and have no byte-order mark."""
     quoting: Quoting = "auto"
     """Whether quotation marks in its tables enclose cells ("csv"), or are text ("none")."""
     drop_duplicates: bool = False

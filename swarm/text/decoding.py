@@ -1,12 +1,13 @@
 """Decodes text files as any editor or system has saved them, whole or as a stream of chunks.
 
-An encoding is certain only if a byte-order mark names it, the user names it, or the text is valid UTF-8. Anything else
-is refused instead of guessed, and the error names the likely code page.
+An encoding is certain only if a byte-order mark names it, the text is valid UTF-8, or the user names it, in this order.
+Anything else is refused instead of guessed, and the error names the likely code page.
 """
 
 import codecs
 import re
 from collections.abc import Iterable, Iterator
+from itertools import chain
 
 _BYTE_ORDER_MARKS = (  # UTF-32's mark begins like UTF-16's, so it must be tried first
     (codecs.BOM_UTF8, "utf-8"),
@@ -39,8 +40,9 @@ _DEFAULT_BYTE_ORDER = {"utf-16": "utf-16-le", "utf-32": "utf-32-le"}
 """The byte order that Windows writes, for text without a byte-order mark."""
 _SAMPLE_BYTES = 65_536
 """How many bytes are examined to guess an encoding."""
-_MIN_UTF8_CHARACTERS = 8
-"""Text in another code page does not contain this many valid multi-byte characters of UTF-8 by chance."""
+_BEYOND_ASCII = re.compile(rb"[\x80-\xff]")
+_MIN_CHARACTERS_PER_FAULT = 3
+"""Text in another code page does not have this many multi-byte characters of UTF-8 for each byte that is invalid."""
 
 
 class NotTextError(ValueError):
@@ -59,6 +61,20 @@ def detect_byte_order_mark(data: bytes) -> tuple[str, int]:
         if data.startswith(mark):
             return encoding, len(mark)
     return "utf-8", 0
+
+
+def wide_encoding(beginning: bytes) -> str:
+    """Return the encoding of text in UTF-16 or UTF-32 by its byte-order mark or its zeros, or "" for other text."""
+    encoding, mark_bytes = detect_byte_order_mark(beginning)
+    if mark_bytes:
+        return "" if encoding == "utf-8" else encoding
+    # Latin text in UTF-16 is valid UTF-8, in which every other byte is zero.
+    sample = beginning[:_SAMPLE_BYTES]
+    zero_counts = {"utf-16-le": sample[1::2].count(0), "utf-16-be": sample[::2].count(0)}
+    for likely, zeros in zero_counts.items():
+        if len(sample) > 3 and zeros > len(sample) // 4:  # more than half of at least two characters
+            return likely
+    return ""
 
 
 def describe_binary_file(beginning: bytes) -> str:
@@ -102,23 +118,29 @@ def decode_chunks(chunks: Iterable[bytes], encoding: str = "") -> Iterator[str]:
 
     Args:
         chunks: The bytes in order, cut anywhere.
-        encoding: The code page of text without a byte-order mark. By default it is UTF-8.
+        encoding: The code page of text that has no byte-order mark and is not UTF-8.
 
     Raises:
         NotTextError: The data is damaged, in another encoding, or not text.
     """
     chunks = iter(chunks)
-    beginning = _read_beginning(chunks)
+    beginning = _read_at_least(chunks, _SAMPLE_BYTES if encoding else _SIGNATURE_BYTES)
     codec, mark_bytes = detect_byte_order_mark(beginning)
     if not mark_bytes:
-        _check_beginning(beginning, encoding)
-        if encoding:
-            codec = _DEFAULT_BYTE_ORDER.get(encoding.lower(), encoding)
+        codec = _first_codec(beginning, encoding)
 
     decoder = codecs.getincrementaldecoder(codec)()
+    may_be_utf8 = not mark_bytes and codec != "utf-8" and _extends_ascii(codec)
     line = 1
     previous_chunk = b""
     for chunk, is_last in _with_final_flush(beginning[mark_bytes:], chunks):
+        # ASCII reads the same either way, so the text from the first other byte on decides.
+        if may_be_utf8 and (first := _BEYOND_ASCII.search(chunk)):
+            may_be_utf8 = False
+            chunk = _read_at_least(chain([chunk], chunks), first.start() + _SAMPLE_BYTES)
+            if _is_mostly_utf8(chunk[first.start() :][:_SAMPLE_BYTES]):
+                codec = "utf-8"
+                decoder = codecs.getincrementaldecoder(codec)()
         try:
             text = decoder.decode(chunk, is_last)
         except UnicodeDecodeError as error:
@@ -126,7 +148,7 @@ def decode_chunks(chunks: Iterable[bytes], encoding: str = "") -> Iterator[str]:
             if mark_bytes:  # The mark leaves no doubt about the encoding, so there is nothing to guess.
                 raise NotTextError(line, f"damaged {codec.upper()} text", "") from None
             before, after = _bytes_around(error, previous_chunk, chunk, next_chunk=next(chunks, b""))
-            raise _decoding_error(line, before, after, encoding) from None
+            raise _decoding_error(line, before, after, "" if codec == "utf-8" else encoding) from None
         line += text.count("\n")
         previous_chunk = chunk
         if text:
@@ -145,14 +167,14 @@ def _bytes_around(
     return before[-context_bytes:], after[:context_bytes]
 
 
-def _read_beginning(chunks: Iterator[bytes]) -> bytes:
-    """Join the first chunks until they are long enough to hold a byte-order mark or a signature."""
-    beginning = b""
+def _read_at_least(chunks: Iterator[bytes], size_bytes: int) -> bytes:
+    """Join the next chunks until they have this size, or there are no more."""
+    joined = bytearray()
     for chunk in chunks:
-        beginning += chunk
-        if len(beginning) >= _SIGNATURE_BYTES:
+        joined += chunk
+        if len(joined) >= size_bytes:
             break
-    return beginning
+    return bytes(joined)
 
 
 def _with_final_flush(first: bytes, rest: Iterator[bytes]) -> Iterator[tuple[bytes, bool]]:
@@ -163,23 +185,39 @@ def _with_final_flush(first: bytes, rest: Iterator[bytes]) -> Iterator[tuple[byt
     yield b"", True
 
 
-def _check_beginning(beginning: bytes, encoding: str) -> None:
-    """Raise NotTextError for data that would be decoded to nonsense without any error."""
+def _first_codec(beginning: bytes, encoding: str) -> str:
+    """Return the codec with which to begin a text that has no byte-order mark.
+
+    Raises:
+        NotTextError: The data would be decoded to nonsense without any error.
+    """
     description = describe_binary_file(beginning)
     if description:
         raise NotTextError(1, f"no text, but {description}", "")
 
-    sample = beginning[:_SAMPLE_BYTES]
-    if encoding:
-        if codecs.lookup(encoding).name != "utf-8" and _is_utf8(sample, _MIN_UTF8_CHARACTERS):
-            raise NotTextError(1, f"UTF-8 text, not {encoding}", "utf-8")
-        return
+    codec = _DEFAULT_BYTE_ORDER.get(encoding.lower(), encoding or "utf-8")
+    if not _extends_ascii(codec):
+        sample = beginning[:_SAMPLE_BYTES]
+        # In UTF-16, every space and line end has a zero.
+        is_utf8 = b"\0" not in sample and (b" " in sample or b"\n" in sample) and _is_utf8(sample, min_characters=0)
+        return "utf-8" if is_utf8 else codec
+    if likely := wide_encoding(beginning):
+        cause = f"not {encoding or 'UTF-8'} text, but probably {likely} without a byte-order mark"
+        raise NotTextError(1, cause, likely)
+    return codec
 
-    # Latin text in UTF-16 is valid UTF-8, in which every other byte is zero.
-    zero_counts = {"utf-16-le": sample[1::2].count(0), "utf-16-be": sample[::2].count(0)}
-    for likely, zeros in zero_counts.items():
-        if len(sample) > 3 and zeros > len(sample) // 4:  # more than half of at least two characters
-            raise NotTextError(1, f"not UTF-8 text, but probably {likely} without a byte-order mark", likely)
+
+def _extends_ascii(codec: str) -> bool:
+    return b"a\n".decode(codec, "replace") == "a\n"
+
+
+def _is_mostly_utf8(sample: bytes) -> bool:
+    """Return whether bytes are UTF-8, perhaps with a few faults, which a code page would turn into garbage."""
+    is_cut = len(sample) == _SAMPLE_BYTES
+    text = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(sample, final=not is_cut)
+    faults = len(re.findall("[\udc80-\udcff]", text))
+    characters = len(text) - len(text.encode("ascii", "ignore")) - faults
+    return characters >= _MIN_CHARACTERS_PER_FAULT * faults
 
 
 def _is_utf8(data: bytes, min_characters: int) -> bool:

@@ -36,8 +36,6 @@ def text_parts(file: BinaryIO, name: str, packed: Packed, encoding: str) -> Iter
 
 
 def _encoding_remedy(error: NotTextError) -> str:
-    if error.likely == "utf-8":
-        return ": label it in a data set without `encoding`"
     if error.likely:
         return f': save it as UTF-8, or set encoding = "{error.likely}" for it in the policy'
     return ""

@@ -46,7 +46,7 @@ def documents(
         file: an open file at its beginning. It is read piece by piece, and stays open.
         name: the file's name, which decides its format and appears in messages.
         field: the field or column that holds the text; ignored for plain text. "a.b" is the field b within a.
-        encoding: the code page of a file without a byte-order mark; empty for UTF-8.
+        encoding: the code page of a file that has no byte-order mark and is not UTF-8.
         quoting: the meaning of quotation marks in a table.
         remarks: receives the rows whose text is null or empty, and the unread fields. A null yields no document.
 

@@ -3,6 +3,7 @@
 A mail is in memory once, as it is stored. Its attachments are never decoded, and its plain text is decoded in blocks.
 """
 
+import codecs
 from collections import Counter
 from collections.abc import Iterator
 from itertools import chain
@@ -16,6 +17,7 @@ from peers.documents.mail.parts import parse_mail
 from peers.documents.mail.selection import select_body
 from peers.documents.mail_indexes import MARKED_ELSEWHERE
 from peers.documents.remarks import Remark
+from swarm.text.decoding import wide_encoding
 
 _DOCUMENT_CHARACTERS = 2**18
 """A document ends with the part, or the block of a large part, that takes it beyond this length."""
@@ -24,7 +26,7 @@ _DOCUMENT_CHARACTERS = 2**18
 def single_mail(chunks: Iterator[bytes]) -> StoredMail:
     """Return the mail that a whole file holds. Reading stops at the limit."""
     data = bytearray()
-    for chunk in _with_line_feeds(chunks):
+    for chunk in _with_line_feeds(_as_bytes_of_mail(chunks)):
         data += chunk
         if len(data) > MAX_BYTES:
             return StoredMail(data, is_too_large=True)
@@ -33,7 +35,17 @@ def single_mail(chunks: Iterator[bytes]) -> StoredMail:
 
 def mails(chunks: Iterator[bytes]) -> Iterator[StoredMail]:
     """Yield every mail of an mbox, including those that are damaged or too large. `chunks` may be cut anywhere."""
-    return split_mailbox(_with_line_feeds(chunks))
+    return split_mailbox(_with_line_feeds(_as_bytes_of_mail(chunks)))
+
+
+def _as_bytes_of_mail(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Convert a file that was saved as UTF-16 or UTF-32, as PowerShell and Notepad do, to UTF-8."""
+    first_chunk = next(chunks, b"")
+    chunks = chain([first_chunk], chunks)
+    encoding = wide_encoding(first_chunk)
+    if not encoding:
+        return chunks
+    return (text.removeprefix("\ufeff").encode() for text in codecs.iterdecode(chunks, encoding, "replace"))
 
 
 def _with_line_feeds(chunks: Iterator[bytes]) -> Iterator[bytes]:

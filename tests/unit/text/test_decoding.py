@@ -101,6 +101,25 @@ def test_named_encoding_is_used_for_text_without_a_byte_order_mark(named_encodin
     assert "".join(decode_chunks(split_into_chunks(data, chunk_bytes=1), named_encoding)) == text
 
 
+@pytest.mark.parametrize("named_encoding", ["cp1252", "latin-1", "cp932", "gb18030", "iso2022_jp", "utf-16", "cp037"])
+@pytest.mark.parametrize("text", ["Only ASCII.\n", "One café.\n", POLISH, JAPANESE], ids=["ascii", "one", "pl", "ja"])
+@pytest.mark.parametrize("chunk_bytes", [1, 1000])
+def test_valid_utf8_is_utf8_whatever_encoding_is_named(named_encoding: str, text: str, chunk_bytes: int) -> None:
+    assert "".join(decode_chunks(split_into_chunks(text.encode(), chunk_bytes=chunk_bytes), named_encoding)) == text
+
+
+@pytest.mark.parametrize("saved_as", ["utf-8", "cp1252"])
+@pytest.mark.parametrize("ending", ["é", "é and “more”.\n"])
+def test_the_first_letter_beyond_ascii_may_come_late(saved_as: str, ending: str) -> None:
+    text = "a" * (2**18 - 1) + ending  # the letter straddles two chunks
+
+    assert "".join(decode_chunks(split_into_chunks(text.encode(saved_as), chunk_bytes=2**16), "cp1252")) == text
+
+
+def test_an_encoding_of_seven_bits_is_not_taken_for_ascii() -> None:
+    assert "".join(decode_chunks([JAPANESE.encode("iso2022_jp")], "iso2022_jp")) == JAPANESE
+
+
 @NAMED_ENCODINGS
 def test_byte_order_mark_overrides_the_named_encoding(named_encoding: str, text: str) -> None:
     utf8_with_mark = text.encode("utf-8-sig")
@@ -113,7 +132,8 @@ def test_byte_order_mark_overrides_the_named_encoding(named_encoding: str, text:
     [
         ("plain words".encode("utf-16-le"), "", "line 1: not UTF-8 text, but probably utf-16-le without a byte-order"),
         ("plain words".encode("utf-16-be"), "", "probably utf-16-be"),
-        ("Zażółć\ngęślą jaźń".encode(), "cp1250", "line 1: UTF-8 text, not cp1250"),
+        ("plain words".encode("utf-16-le"), "cp1252", "line 1: not cp1252 text, but probably utf-16-le"),
+        ("Zażółć\ngęślą ".encode() + b"\xff hier", "cp1250", "line 2: a damaged character in UTF-8 text"),
         (b"one\n\x81", "cp1250", "line 2: not cp1250 text"),  # cp1250 has no character for this byte
         ("größer\nals ".encode() + b"\xff hier", "", "line 2: a damaged character in UTF-8 text"),
         ("größer".encode()[:-3], "", "line 1: a damaged character"),  # it ends in the middle of the ß

@@ -15,6 +15,7 @@ from tests.unit.peers.documents.mail.samples import (
     Result,
     make_mail,
     make_mail_of,
+    make_mailbox,
     make_multipart,
     make_part,
     read,
@@ -178,3 +179,13 @@ def test_a_long_text_comes_in_several_documents_with_all_its_words(
     assert len(result.texts) > 5
     assert " ".join(result.texts).split() == ["Ferry", *text.split()]
     assert result.counts == {}
+
+
+@pytest.mark.parametrize("saved_as", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("declared", ["utf-8", "iso-8859-1", "utf-16"])
+def test_a_file_that_was_saved_as_utf16_is_read_whatever_its_mail_declares(saved_as: str, declared: str) -> None:
+    mail = make_mail(f"Content-Type: text/plain; charset={declared}", "Die Fähre fährt.")
+    mailbox = make_mailbox(mail, mail)
+
+    assert read(mail.decode().encode(saved_as)).texts == ["Ferry\n\nDie Fähre fährt."]
+    assert read(mailbox.decode().encode(saved_as), "a.mbox").texts == ["Ferry\n\nDie Fähre fährt."] * 2
