@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 
+from swarm.platform import libreoffice
 from swarm.sandbox import landlock
 
 # An ordinary user's PATH may lack the folders of the network tools.
@@ -46,5 +47,9 @@ NEEDS_EMULATED_NAT = _needs_network({"ip": "iproute2", "tc": "iproute2", "nft": 
 NEEDS_USER_NAMESPACES = pytest.mark.skipif(
     not _can_unshare("--map-root-user", "--net", "--mount", "mount", "-t", "tmpfs", "none", "/tmp"),
     reason="needs `unshare`, and user namespaces in which it may mount",
+)
+NEEDS_LIBREOFFICE = pytest.mark.skipif(
+    not all(map(libreoffice.is_installed, ("writer", "calc", "impress"))),
+    reason="needs the packages libreoffice-writer, libreoffice-calc and libreoffice-impress",
 )
 NEEDS_LANDLOCK = pytest.mark.skipif(landlock.abi() < landlock.MIN_ABI, reason="needs a kernel with Landlock")

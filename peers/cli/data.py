@@ -3,11 +3,11 @@
 import os
 import sys
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
@@ -15,9 +15,10 @@ from peers.cli.output import JsonFlag, print_message, print_result
 from peers.terminal.figures import format_count, format_size
 from swarm.charter.countries import CODE_ALIASES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
+from swarm.sovereignty.files.data_folder import LeftOut
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.lattice import join_all, restrictions_of
-from swarm.sovereignty.policy import POLICY_NAME
+from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy
 from swarm.text.escaping import printable
@@ -63,15 +64,12 @@ def show_data(
 ) -> None:
     """Show file by file what a peer would train on, and what is left out and why. Reads every file to its end.
 
-    Exit 1 with the cause if a peer would refuse the folder. All unreadable documents are named at once.
+    Exit 1 with the cause if a peer would refuse the folder. All unreadable documents are named at once. A folder
+    without a policy is described as the suggested policy would have it.
     """
     from peers.data.chat_census import Census
     from peers.data.choice import select_data
-    from peers.data.duplicates import Duplicates
-    from peers.data.gather import DataFile
-    from peers.data.policy_help import unlabelled_error
     from peers.data.preview import find_preview
-    from peers.data.unreadable import UnreadableFiles
 
     if sequence_length is not None and tokenizer is None:
         raise UsageError("--sequence-length counts tokens: name the run's model with --tokenizer")
@@ -81,23 +79,52 @@ def show_data(
         _show_preview(preview, census, as_json=as_json)
         return
 
+    def show(selection: "DataSelection") -> None:
+        census = _with_model(Census(selection.for_peer()), tokenizer, sequence_length)
+        _show_folder(selection, census, with_text=text, as_json=as_json)
+
     if policy is None and folder.is_dir() and not (folder / POLICY_NAME).exists():
-        raise unlabelled_error(folder, None)
+        _show_unlabelled(folder, show)
     selection = select_data(folder, policy)
     _require_usable_somewhere(selection)
+    show(selection)
 
-    accounting = selection.for_peer()
+
+def _show_unlabelled(folder: Path, show: Callable[["DataSelection"], None]) -> NoReturn:
+    """Show a folder under the suggested policy, and then raise the error that asks the user to save that policy."""
+    from peers.data.choice import select_by_policy
+    from peers.data.new_policy import format_policy
+    from peers.data.policy_help import missing_policy_error, suggested_datasets
+
+    datasets = suggested_datasets(folder, None)
+    suggested = Policy(version=POLICY_VERSION, datasets=tuple(datasets), origin="the policy below")
+    try:
+        show(select_by_policy(folder, suggested))
+    except DataError as error:
+        for line in "\n".join((*getattr(error, "__notes__", ()), str(error))).splitlines():
+            print_message(line)
+    raise missing_policy_error(folder, format_policy(datasets).rstrip())
+
+
+def _show_folder(selection: "DataSelection", census: "Census", *, with_text: bool, as_json: bool) -> None:
+    """Read all files, and print their report or their text. Raise DataError afterwards if any cannot be read."""
+    from peers.data.duplicates import Duplicates
+    from peers.data.gather import DataFile
+    from peers.data.read_ahead import ReadAhead
+    from peers.data.unreadable import UnreadableFiles
+
+    remarks = census.accounting.remarks
     unreadable = UnreadableFiles(selection)
-    accounting.remarks.on_unreadable = unreadable.add
-    census = _with_model(Census(accounting), tokenizer, sequence_length)
-    duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in selection.evaluated])
-    census = replace(census, duplicates=duplicates)
+    remarks.on_unreadable = unreadable.add
+    duplicates = Duplicates(remarks, [DataFile.of(file) for file in selection.evaluated])
 
-    if text and not as_json:
-        _print_texts(selection, census, unreadable)
-    else:
-        report = _read_report(selection, census, unreadable, with_text=text)
-        print_result(report, _format_report(report), as_json=as_json)
+    with ReadAhead(map(DataFile.of, (*selection.trained, *selection.evaluation_text))) as ahead:
+        census = replace(census, duplicates=duplicates, read=ahead.parts_of)
+        if with_text and not as_json:
+            _print_texts(selection, census, unreadable)
+        else:
+            report = _read_report(selection, census, unreadable, with_text=with_text)
+            print_result(report, _format_report(report), as_json=as_json)
     unreadable.raise_if_any()
 
 
@@ -143,8 +170,12 @@ def _read_report(
     """Read every file, and return what was found as fields for `--json`."""
     from rich.console import Console
 
+    from peers.data.figures import NO_PROSE_CAUSE
+    from peers.data.gather import DataFile
     from peers.data.progress import show_progress
+    from peers.documents.remarks import NO_PROSE
 
+    left_out = list(selection.left_out)
     total_bytes = selection.size_bytes + sum(file.size_bytes for file in selection.evaluation_text)
     with show_progress(Console(stderr=True), "reading the data", total_bytes) as progress:
 
@@ -153,7 +184,10 @@ def _read_report(
             for file in files:
                 with unreadable.noting_errors(file):
                     entry = census.describe(file, with_text=with_text)
-                    if not unreadable.has(file):
+                    # A spreadsheet shows only after its conversion that it is no prose.
+                    if NO_PROSE in census.accounting.remarks.counts_in(DataFile.of(file).name):
+                        left_out.append(LeftOut(file.path, NO_PROSE_CAUSE))
+                    elif not unreadable.has(file):
                         entries.append(entry)
                 progress(file.size_bytes)
             return entries
@@ -166,13 +200,14 @@ def _read_report(
     if not has_text and not unreadable.entries:
         raise _no_text_error(selection.trained, census)
 
-    accounting = census.accounting
+    left_out.sort(key=lambda file: file.path.parts)
+    accounting = replace(census.accounting, left_out=left_out)
     common_fields = accounting.json_fields
     return {
         "files": trained,
         "held_out": held_out,
         **common_fields,
-        "left_out": [accounting.entry(file) for file in selection.left_out],  # all of them, unlike other commands
+        "left_out": [accounting.entry(file) for file in left_out],  # all of them, unlike other commands
         "unreadable": unreadable.entries,
         "exclude": unreadable.exclusions,
         "hints": [*common_fields["warnings"], *_policy_warnings(selection)],
@@ -208,10 +243,13 @@ def _require_usable_somewhere(selection: "DataSelection") -> None:
 
 def _policy_warnings(selection: "DataSelection") -> list[str]:
     """Return warnings about data that is bound to an unknown country, or that would be trained on in vain."""
+    from peers.data.policy_help import UNKNOWN_RESIDENCY
+
     datasets = {file.dataset.name: file.dataset for file in selection.trained}.values()
     warnings: list[str] = []
     for dataset in datasets:
-        if dataset.residency not in all_codes() and restrictions_of(dataset, selection.rules.isolation).residency:
+        is_unknown = dataset.residency not in (*all_codes(), UNKNOWN_RESIDENCY)
+        if is_unknown and restrictions_of(dataset, selection.rules.isolation).residency:
             warning = f"{dataset.residency}, the residency of {dataset.name!r}, is no country's ISO 3166 code"
             likely_code = CODE_ALIASES.get(dataset.residency)
             warnings.append(f"{warning}: write {likely_code}" if likely_code else warning)

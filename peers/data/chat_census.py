@@ -1,19 +1,21 @@
 """Counts the documents or conversations in a data file as a peer would read them, for `tapestry data show`."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from peers.data.accounting import Accounting, relative_name
 from peers.data.chat import ChatTemplate, Conversation
-from peers.data.duplicates import Duplicates
+from peers.data.duplicates import DUPLICATE_REMARKS, Duplicates
 from peers.data.formats.rows import describe_format
 from peers.data.gather import DataFile, Parts, parts_of, read_from
 from peers.data.shards.chat_files import MAX_TOKENS, conversations_in, has_conversations
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_path
+from peers.documents.remarks import Remark
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 from swarm.sovereignty.files.labelling import LabelledFile
@@ -32,6 +34,8 @@ class Census:
     sequence_length: int | None = None
     duplicates: Duplicates | None = None
     """The filter for duplicates, or None for evaluation files."""
+    read: Callable[..., Parts] = parts_of
+    """Reads a file's text, with the arguments of `parts_of`."""
 
     def describe(self, labelled: LabelledFile, *, with_text: bool) -> dict[str, Any]:
         """Read a file, and return its entry in the output of `--json`."""
@@ -48,15 +52,14 @@ class Census:
             "remarks": [
                 {"what": remark.what, "count": count, "remedy": remark.remedy}
                 for remark, count in self.accounting.remarks.counts_in(file.name).items()
-                if not remark.field
+                if _is_reason_to_look(remark, file)
             ],
         } | counts
 
     def parts(self, file: DataFile) -> Parts:
         """Return the parts of a file's text, as `parts_of` does, without the duplicates that a peer would drop."""
-        if self.duplicates:
-            return self.duplicates.parts(file)
-        return parts_of(file, remarks=self.accounting.remarks)
+        read = partial(self.read, file, remarks=self.accounting.remarks)
+        return self.duplicates.parts(file, read) if self.duplicates else read()
 
     def texts(self, file: DataFile) -> Iterator[str]:
         """Yield each conversation of a file as text, with the role before each turn."""
@@ -124,6 +127,12 @@ class Census:
             tokens = self.template.encode(conversation, max_tokens, tally)
             if tokens is not None:
                 yield conversation, {"tokens": len(tokens.ids), "answer_tokens": sum(tokens.is_target)}
+
+
+def _is_reason_to_look(remark: Remark, file: DataFile) -> bool:
+    """Return whether a remark belongs beside the file's name, and not only in the summary of the folder."""
+    is_whole_copy = file.is_document and remark in DUPLICATE_REMARKS
+    return not (remark.field or remark.is_routine or is_whole_copy)
 
 
 def _count_conversation_shard(tokens_file: Path) -> dict[str, Any] | None:

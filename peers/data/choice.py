@@ -12,6 +12,7 @@ from pathlib import Path
 
 from peers.data.accounting import Accounting, accounting_of
 from peers.data.evaluation import find_exams, may_be_scored
+from peers.data.figures import without_figures
 from peers.data.gather import DataFile
 from peers.data.questions import holds_questions
 from peers.data.shards.layout import INDEX_SUFFIX
@@ -141,6 +142,8 @@ def select_by_policy(
     survey = labelling.survey(folder, rules, script_sees_folder=script_sees_folder, further_endings=further_endings)
     if script_sees_folder:
         _require_nothing_hidden(survey.left_out)
+    else:
+        survey = without_figures(survey)
 
     trained = labelling.files_for(survey.labelled, Use.SHARED_BASE, require_all=script_sees_folder)
     named_exams = find_exams(exams, folder, survey)

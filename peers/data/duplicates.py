@@ -16,8 +16,10 @@ from typing import TypeVar
 from blake3 import blake3
 
 from peers.data.chat import Conversation
-from peers.data.gather import DataFile, Parts, parts_of
+from peers.data.gather import DataFile, Parts, gather, parts_of
+from peers.data.read_ahead import ReadAhead
 from peers.data.shards.chat_files import has_conversations, rows_of
+from peers.data.text import Text
 from peers.documents.remarks import Remark, Remarks, UnreadableError
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import FileKind, format_of
@@ -25,6 +27,7 @@ from swarm.sovereignty.files.formats import FileKind, format_of
 _KEPT = Remark("duplicates of earlier documents are kept", "`drop_duplicates = true` in the policy drops them")
 _DROPPED = Remark("duplicates of earlier documents are dropped")
 _EVALUATED = Remark("duplicates of documents for evaluation are not trained on")
+DUPLICATE_REMARKS = (_KEPT, _DROPPED, _EVALUATED)
 _HELD_OUT = -1
 """The file number under which the digests of all evaluation files are stored."""
 _DIGEST_BYTES = 16
@@ -92,6 +95,15 @@ class Duplicates:
         for document, ends_document in read():
             if self.should_keep(file, blake3(document)):
                 yield document, ends_document
+
+    def gather(self, files: Sequence[DataFile], scratch: Path | None, progress: Callable[[int], None]) -> Text:
+        """Return the text of the files, as `gather` does, but without the duplicates that must be dropped."""
+        with ReadAhead(files) as ahead:
+
+            def read(file: DataFile) -> Parts:
+                return self.parts(file, partial(ahead.parts_of, file, remarks=self._remarks))
+
+            return gather(files, scratch, progress, read)
 
     def _parts_of_plain_text(self, file: DataFile, read: Callable[[], Parts]) -> Parts:
         """Filter a plain text file, which is a single document and may not fit into memory.

@@ -94,8 +94,8 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def extraction_version(files: Iterable[DataFile]) -> int:
-    """Return the version of the extraction that the files' text depends on, or 0 if none of them is a document."""
-    return EXTRACTION_VERSION if any(file.is_document for file in files) else 0
+    """Return the version of the extraction that the files' text depends on, or 0 if they are all read as they are."""
+    return EXTRACTION_VERSION if any(file.is_document or file.encoding for file in files) else 0
 
 
 def gather(
@@ -177,7 +177,7 @@ def read_from(
     # The Parquet reader starts with the last bytes, so its offset says nothing about its progress.
     is_sequential = file_format is not None and file_format.kind is not FileKind.PARQUET
     reported_bytes = 0
-    with read_errors(file.name):
+    with read_errors(file.name), advising_on_unreadable():
         descriptor = open_descriptor(file.path, os.O_RDONLY)
         try:
             # A reader may close its file, but the descriptor is still needed for the progress.
@@ -192,10 +192,17 @@ def read_from(
                         reported_bytes = offset
             if progress is not None:
                 progress(max(0, os.fstat(descriptor).st_size - reported_bytes))
-        except UnreadableError as error:
-            raise UnreadableError(error.document, _SEE_ALL_UNREADABLE) from None
         finally:
             os.close(descriptor)
+
+
+@contextmanager
+def advising_on_unreadable() -> Generator[None]:
+    """Add to an UnreadableError how to continue without the document."""
+    try:
+        yield
+    except UnreadableError as error:
+        raise UnreadableError(error.document, _SEE_ALL_UNREADABLE) from None
 
 
 def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Parts:

@@ -13,6 +13,7 @@ from swarm.sovereignty.files.data_folder import (
     MEGATRON_PAIR,
     NO_DATA_FORMAT,
     NO_PARTNER,
+    SCAN,
     LeftOut,
     describe_left_out,
     list_folder,
@@ -26,6 +27,9 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
 from swarm.text.decoding import NotTextError, decode_document
 
+UNKNOWN_RESIDENCY = "??"
+"""Stands in a suggested policy for a country that the user has yet to name. A saved policy with it is refused."""
+
 
 def suggested_policy(folder: Path, jurisdiction: str | None, *, script_sees_folder: bool = False) -> str:
     """Return the text of a policy for a folder's data files, with the strictest label that still lets updates out.
@@ -33,8 +37,13 @@ def suggested_policy(folder: Path, jurisdiction: str | None, *, script_sees_fold
     Raises:
         DataError: see `data_patterns`.
     """
+    return format_policy(suggested_datasets(folder, jurisdiction, script_sees_folder=script_sees_folder)).rstrip()
+
+
+def suggested_datasets(folder: Path, jurisdiction: str | None, *, script_sees_folder: bool = False) -> list[Dataset]:
+    """Return the data sets of `suggested_policy`, and raise the same errors."""
     labels = _example_dataset(data_patterns(folder, script_sees_folder=script_sees_folder), jurisdiction)
-    return format_policy(datasets_for_peer(folder, labels, script_sees_folder=script_sees_folder)).rstrip()
+    return datasets_for_peer(folder, labels, script_sees_folder=script_sees_folder)
 
 
 def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[str, ...]:
@@ -49,7 +58,8 @@ def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[st
     listing = list_folder(folder, enter_hidden=False)
     patterns = {pattern_for(file.path.name) for file in listing.files if not metadata_keyword(file.path.name)}
     if script_sees_folder:
-        unknown = (entry for entry in listing.left_out if entry.why in (NO_DATA_FORMAT, MEGATRON_PAIR, NO_PARTNER))
+        causes = (NO_DATA_FORMAT, MEGATRON_PAIR, NO_PARTNER, SCAN)
+        unknown = (entry for entry in listing.left_out if entry.why in causes)
         suffixes = (entry.path.suffix for entry in unknown)
         patterns |= {f"**/*{normalise_name(suffix)}" for suffix in suffixes if suffix[1:].isalnum()}
     if patterns:
@@ -74,7 +84,7 @@ def _example_dataset(globs: Sequence[str], jurisdiction: str | None) -> Dataset:
         name="my texts",
         files=tuple(globs),
         label=Label.SOVEREIGN,
-        residency=jurisdiction or "??",
+        residency=jurisdiction or UNKNOWN_RESIDENCY,
         licence="unknown",
         language="und",
         uses=(Use.SHARED_BASE,),

@@ -16,7 +16,7 @@ from peers.data.gather import DataFile
 from peers.documents.remarks import Unreadable
 from peers.terminal.figures import format_count
 from swarm.errors import DataError
-from swarm.sovereignty.files.labelling import LabelledFile
+from swarm.sovereignty.files.labelling import ALWAYS_DATA, LabelledFile
 from swarm.text.escaping import is_printable, printable
 
 _NOT_LITERAL = re.compile("[*\ud800-\udfff]")
@@ -73,8 +73,8 @@ class UnreadableFiles:
         for document in self._found.values():
             file = self._files[document.name]
             is_covered_by_file = document.mail is not None and self.has(file)
-            # A file of rows that is excluded would lack a label, and its fault is usually in the policy or in one row.
-            if is_covered_by_file or not DataFile.of(file).is_document:
+            # Some formats are refused without a label, so excluding such a file would not help.
+            if is_covered_by_file or file.path.suffix.lower() in ALWAYS_DATA:
                 continue
             pattern = _NOT_LITERAL.sub("?", file.path.relative_to(self._selection.folder).as_posix())
             if document.mail is not None:
@@ -86,10 +86,15 @@ class UnreadableFiles:
         """Raise a DataError whose notes name everything that was found, and say how to continue without it."""
         if not self._found:
             return
-        exclusions = self.exclusions
-        if len(self._found) == 1 and not exclusions:
-            raise self._errors[0]
+        is_single_error = len(self._found) == 1 and bool(self._errors)
+        error = self._errors[0] if is_single_error else self._summary_error()
+        for dataset, patterns in self.exclusions.items():
+            where = f"the data set {_toml_string(dataset)} of {printable(self._selection.rules.origin)}"
+            error.add_note(f"to continue without these documents, put this into {where}, in place of any `exclude`:")
+            error.add_note("\n".join(["exclude = [", *(f"  {_toml_string(text)}," for text in patterns), "]"]))
+        raise error
 
+    def _summary_error(self) -> DataError:
         mails = sum(document.mail is not None for document in self._found.values())
         files = len(self._found) - mails
         counts = [format_count(count, noun) for count, noun in ((files, "file"), (mails, "mail")) if count]
@@ -97,11 +102,7 @@ class UnreadableFiles:
         error.add_note("it cannot read")
         for document in self._found.values():
             error.add_note(printable(f"  {document._replace(name=self._path_of(document))}"))
-        for dataset, patterns in exclusions.items():
-            where = f"the data set {_toml_string(dataset)} of {printable(self._selection.rules.origin)}"
-            error.add_note(f"to continue without these documents, put this into {where}, in place of any `exclude`:")
-            error.add_note("\n".join(["exclude = [", *(f"  {_toml_string(text)}," for text in patterns), "]"]))
-        raise error
+        return error
 
     def _path_of(self, document: Unreadable) -> str:
         return relative_name(self._selection.folder, self._files[document.name].path)

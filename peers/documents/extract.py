@@ -1,6 +1,6 @@
 """Finds the documents in a file, and chooses the parser of their format. This runs in the parser process (`worker.py`).
 
-Nothing is fetched, run, or written to the disk. Each parser is imported only when it is needed, since they load slowly.
+Nothing is fetched or run, and only `office.py` writes to the disk. Parsers load slowly, so each is imported on demand.
 """
 
 import io
@@ -93,6 +93,10 @@ def _text_of(file: BinaryIO, kind: FileKind, encoding: str, counts: Counter[Rema
             from peers.documents.epub import epub_text
 
             return epub_text(file, counts)
+        case FileKind.OFFICE_TEXT | FileKind.SLIDES | FileKind.SHEETS:
+            from peers.documents.office import office_text
+
+            return office_text(file, kind, counts)
         case _:
             from peers.documents.html import page_text
 

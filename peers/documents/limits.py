@@ -13,7 +13,7 @@ SAVE_AS_TEXT = "if you trust it, save its text as .txt"
 _MIB = 2**20
 _ALWAYS_BYTES = 8 * _MIB
 _MAX_TIMES = 100
-_COMPRESSED_KINDS = (FileKind.PDF, FileKind.DOCX, FileKind.EPUB)
+_MARKUP_KINDS = (FileKind.HTML, FileKind.MAIL, FileKind.MAILBOX)
 
 
 class RefusedError(Exception):
@@ -29,14 +29,14 @@ class ParserLimits:
     markup_s_per_mib: float = 10
     """The further time for each MiB of HTML or mail."""
     compressed_s_per_mib: float = 60
-    """The same for PDF, DOCX and EPUB, which hold much more text in each MiB."""
+    """The same for the other formats, which hold much more text in each MiB."""
     max_s: float = 1800
     blocked_s: float = 60
     """How long the process may use no processor time, while its parent waits for it."""
 
     def seconds_for(self, kind: FileKind, size_bytes: int) -> float:
         """Return the processor time for a document of this size."""
-        s_per_mib = self.compressed_s_per_mib if kind in _COMPRESSED_KINDS else self.markup_s_per_mib
+        s_per_mib = self.markup_s_per_mib if kind in _MARKUP_KINDS else self.compressed_s_per_mib
         return min(self.max_s, self.base_s + int(s_per_mib * size_bytes / _MIB))
 
 

@@ -1,6 +1,7 @@
 """Starts, watches and reuses the parser process (`worker.py`), so that a parser's crash or hang costs one document.
 
-The process inherits its parent's sandbox, if that has one. It is no sandbox itself.
+The process inherits its parent's sandbox, if that has one. One that loads LibreOffice also confines itself
+(`office.py`), and is not used for other formats.
 """
 
 import atexit
@@ -9,6 +10,8 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
+import threading
 from collections import defaultdict
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +26,7 @@ import psutil
 from peers.documents import messages
 from peers.documents.limits import SAVE_AS_TEXT, ParserLimits, out_of_memory
 from swarm.errors import TapestryError
+from swarm.platform.files import remove_tree
 from swarm.platform.processes import KILLED_CODE, signal_name, start_child
 from swarm.platform.program import Program
 from swarm.platform.sockets import wait_for_pipe
@@ -36,9 +40,19 @@ _ENVIRONMENT = {
 _POLL_S = 0.05
 _MAX_REUSED_BYTES = 2**28
 """A process that still holds more memory after a file is replaced, so that the next file has the whole limit."""
+_LIBREOFFICE_BYTES = 2**28
+"""What a process may hold besides, if it has loaded LibreOffice."""
+_IDLE_CPU_S = 0.025
+"""A process that has used no more than this is doing nothing. The timers of a stuck LibreOffice still use a little."""
 _REINSTALL = "install Tapestry again"
 
 Outcome = messages.Parsed | messages.Refused
+_this_thread = threading.local()
+
+
+def abandon_when(event: threading.Event) -> None:
+    """Make this thread stop parsing, with a TapestryError, once the event is set."""
+    _this_thread.abandoned = event
 
 
 class _EndedError(Exception):
@@ -48,8 +62,9 @@ class _EndedError(Exception):
 class ParserProcess:
     """One parser process, which reads one file at a time."""
 
-    def __init__(self) -> None:
-        """Start the process. Raises TapestryError."""
+    def __init__(self, *, converts: bool = False) -> None:
+        """Start the process. One that `converts` gets a temporary folder for LibreOffice. Raises TapestryError."""
+        self._scratch = tempfile.mkdtemp(prefix="tapestry-office-") if converts else ""
         # Linux kills the process when the thread that started it ends, so it gets a thread that lives just as long.
         self._starter = ThreadPoolExecutor(1, "parser process")
         program = Program(
@@ -57,12 +72,13 @@ class ParserProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,  # a library's messages may quote the content
-            env=os.environ | _ENVIRONMENT,
+            env=os.environ | _ENVIRONMENT | ({"TMPDIR": self._scratch} if converts else {}),
         )
         try:
             self._process = self._starter.submit(start_child, program).result()
         except OSError as error:
             self._starter.shutdown()
+            self._remove_scratch()
             raise TapestryError(f"the process that reads documents cannot be started: {error.strerror}") from None
 
         self._requests = cast(BinaryIO, self._process.stdin)
@@ -118,7 +134,8 @@ class ParserProcess:
 
     @property
     def is_reusable(self) -> bool:
-        return self._is_between_files and self._memory_bytes() <= _MAX_REUSED_BYTES
+        limit_bytes = _MAX_REUSED_BYTES + (_LIBREOFFICE_BYTES if self._scratch else 0)
+        return self._is_between_files and self._memory_bytes() <= limit_bytes
 
     def close(self) -> None:
         """End the process."""
@@ -128,6 +145,11 @@ class ParserProcess:
         with suppress(BrokenPipeError):  # of a request that it has not read
             self._requests.close()
         self._replies.close()
+        self._remove_scratch()
+
+    def _remove_scratch(self) -> None:
+        if self._scratch:
+            remove_tree(Path(self._scratch), ignore_errors=True)
 
     def _next_result(self, file: BinaryIO) -> Outcome | messages.Finished:
         """Serve the process until it has a result."""
@@ -139,8 +161,7 @@ class ParserProcess:
                 case messages.ReadBlock():
                     file.seek(reply.offset)
                     self._send(messages.Block(file.read(messages.BLOCK_BYTES)))
-                    self._check_memory()
-                    self._check_time()
+                    self._check_limits()
                 case messages.MissingLibrary():
                     raise TapestryError(f"documents cannot be read, because {reply.name} does not load: {_REINSTALL}")
                 case _:
@@ -166,12 +187,13 @@ class ParserProcess:
         # This counts polls instead of reading a clock, which would also count a suspend.
         blocked_s = 0.0
         while not wait_for_pipe(self._replies.fileno(), _POLL_S):
-            self._check_memory()
-            self._check_time()
+            self._check_limits()
             cpu_s = self._cpu_s()
-            is_blocked = cpu_s is not None and cpu_s == last_cpu_s
-            blocked_s = blocked_s + _POLL_S if is_blocked else 0.0
-            last_cpu_s = cpu_s
+            if cpu_s is not None and last_cpu_s is not None and cpu_s - last_cpu_s < _IDLE_CPU_S:
+                blocked_s += _POLL_S
+            else:
+                blocked_s = 0.0
+                last_cpu_s = cpu_s
             if blocked_s > self._limits.blocked_s:
                 cause = f"its parser did nothing for {self._limits.blocked_s:g} seconds, which is the limit"
                 raise _EndedError(f"{cause}: try again, or save its text as .txt")
@@ -180,6 +202,14 @@ class ParserProcess:
     def _note_start(self, started: messages.Started) -> None:
         self._started = started
         self._first_cpu_s = None
+
+    def _check_limits(self) -> None:
+        abandoned: threading.Event | None = getattr(_this_thread, "abandoned", None)
+        if abandoned is not None and abandoned.is_set():
+            raise TapestryError("the document is no longer needed")
+        if self._memory_bytes() > self._limits.memory_bytes:
+            raise _EndedError(out_of_memory(self._limits))
+        self._check_time()
 
     def _check_time(self) -> None:
         """Enforce the limit on processor time on Windows, where the process has no timer with which to end itself."""
@@ -190,10 +220,6 @@ class ParserProcess:
             self._first_cpu_s = cpu_s
         if cpu_s - self._first_cpu_s > self._started.limit_s:
             raise _EndedError(_out_of_time(self._started.limit_s))
-
-    def _check_memory(self) -> None:
-        if self._memory_bytes() > self._limits.memory_bytes:
-            raise _EndedError(out_of_memory(self._limits))
 
     def _memory_bytes(self) -> int:
         with suppress(psutil.Error, OSError):
@@ -230,8 +256,9 @@ def _crashed(detail: str) -> str:
     return f"it crashes its parser ({detail}): save it again with another program, or move it out of the folder"
 
 
-_idle_processes = defaultdict[int, list[ParserProcess]](list)
-"""The processes that wait for a file, by their parent's id, because a fork must not use those that it inherits."""
+_idle_processes = defaultdict[tuple[int, bool], list[ParserProcess]](list)
+"""The processes that wait for a file, by their parent's id and by whether they convert. A fork must not use those that
+it inherits."""
 
 
 def parse_file(file: BinaryIO, request: messages.Open) -> Generator[Outcome]:
@@ -242,7 +269,7 @@ def parse_file(file: BinaryIO, request: messages.Open) -> Generator[Outcome]:
             yield from outcomes
     finally:
         if process.is_reusable:
-            _idle_processes[os.getpid()].append(process)
+            _idle_processes[os.getpid(), request.file_format.is_converted].append(process)
         else:
             process.close()
 
@@ -250,14 +277,14 @@ def parse_file(file: BinaryIO, request: messages.Open) -> Generator[Outcome]:
 def _take_idle_process(request: messages.Open) -> ParserProcess | None:
     """Return a process that has accepted the request, or None if there is none or it has exited for lack of work."""
     try:
-        process = _idle_processes[os.getpid()].pop()
+        process = _idle_processes[os.getpid(), request.file_format.is_converted].pop()
     except IndexError:
         return None
     return process if _open_or_close(process, request) else None
 
 
 def _start_process(request: messages.Open) -> ParserProcess:
-    process = ParserProcess()
+    process = ParserProcess(converts=request.file_format.is_converted)
     if not _open_or_close(process, request):
         raise TapestryError(f"the process that reads documents ends at its start: free some memory, or {_REINSTALL}")
     return process
@@ -274,7 +301,9 @@ def _open_or_close(process: ParserProcess, request: messages.Open) -> bool:
 
 
 @atexit.register
-def close_idle_processes() -> None:
-    """End the parser processes that wait for a file."""
-    for process in _idle_processes.pop(os.getpid(), ()):
-        process.close()
+def close_idle_processes(keep: int = 0) -> None:
+    """End the parser processes that wait for a file, except for `keep` of each kind."""
+    for converts in (False, True):
+        processes = _idle_processes[os.getpid(), converts]
+        while len(processes) > keep:
+            processes.pop().close()

@@ -9,19 +9,23 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
 
 from peers.documents import messages
 from peers.documents.limits import ParserLimits
 from peers.documents.mail_indexes import MARKED_ELSEWHERE, has_index
-from peers.documents.process import parse_file
+from peers.documents.process import abandon_when, close_idle_processes, parse_file
 from peers.documents.remarks import Remark, Remarks, Unreadable
+from swarm.platform.libreoffice import MAX_SILENCE_S
 from swarm.sovereignty.files.formats import FileKind, Format
 
-EXTRACTION_VERSION = 2
-"""Raise this whenever a document gives other text. Whatever was made from documents, such as a packed copy, is then
-made again."""
+__all__ = ["EXTRACTION_VERSION", "LIMITS", "abandon_when", "close_idle_processes", "extracted"]
+
+EXTRACTION_VERSION = 3
+"""Raise this whenever a document, or a file with an `encoding`, gives other text. Whatever was made from such files,
+such as a packed copy, is then made again."""
 LIMITS = ParserLimits()
 
 
@@ -46,6 +50,7 @@ def extracted(
     # A name such as "Trash" discards mail, but not if it is that of a folder above the data folder.
     path_from_data_folder = Path(*path.parts[-depth - 1 :]) if depth else path
 
+    limits = replace(LIMITS, blocked_s=MAX_SILENCE_S) if file_format.is_converted else LIMITS
     counts = Counter[Remark]()
     size_bytes = file.seek(0, io.SEEK_END)
     first_mail: int | None = 1
@@ -57,7 +62,7 @@ def extracted(
             encoding=encoding,
             size_bytes=size_bytes,
             first_block=file.read(messages.BLOCK_BYTES),
-            limits=LIMITS,
+            limits=limits,
             first_mail=first_mail,
             excluded_mails=tuple(excluded_mails),
         )

@@ -29,6 +29,11 @@ class Remark(NamedTuple):
     remedy: str = ""
     field: str = ""
     """The field concerned, if any. Such a remark gets a sentence for each file, which only the data's owner sees."""
+    is_routine: bool = False
+    """Whether it gives the owner no reason to look at a file. Only its total is then printed."""
+
+
+NO_PROSE = Remark("spreadsheets that are no prose are left out", is_routine=True)
 
 
 class MailPlace(NamedTuple):
@@ -156,7 +161,7 @@ class Remarks:
         if self._guesses:
             lines.append(f"tables whose quotation marks can be read in two ways: {len(self._guesses):,}")
         for remark, files in self.counts.items():
-            if not remark.field:
+            if not remark.field and not remark.is_routine:
                 lines.append(f"{remark.what}: {sum(files.values()):,}")
         return [f"{line} (`tapestry data show` names the files)" for line in lines]
 
@@ -175,13 +180,17 @@ class Remarks:
             lines.append(sentence)
         for (what, remedy), counts_by_file in self._group_by_cause().items():
             lines += _describe_cause(what, remedy, counts_by_file)
+        for remark, files in self.counts.items():
+            if remark.is_routine:
+                lines.append(f"{remark.what}: {sum(files.values()):,}")
         return [printable(line) for line in lines]
 
     def _group_by_cause(self) -> dict[tuple[str, str], dict[str, Counter[str]]]:
         """Return the counts by a remark's description and remedy, then by a file's short name, then by field."""
-        folder = _common_folder(name for files in self.counts.values() for name in files)
+        notable = {remark: files for remark, files in self.counts.items() if not remark.is_routine}
+        folder = _common_folder(name for files in notable.values() for name in files)
         causes: dict[tuple[str, str], dict[str, Counter[str]]] = {}
-        for remark, files in self.counts.items():
+        for remark, files in notable.items():
             for name, count in files.items():
                 counts_by_file = causes.setdefault((remark.what, remark.remedy), {})
                 counts_by_field = counts_by_file.setdefault(name.removeprefix(folder), Counter())

@@ -20,7 +20,7 @@ from peers.documents.extract import Document, documents_of
 from peers.documents.garbage import without_garbage
 from peers.documents.limits import RefusedError, out_of_memory
 from peers.documents.messages import BLOCK_BYTES
-from peers.documents.remarks import MailPlace, Remark
+from peers.documents.remarks import NO_PROSE, MailPlace, Remark
 from swarm.platform.limits import limit_memory, limit_processor_time, prepare_limits
 from swarm.platform.processes import die_with_parent, ignore_stop_signals
 from swarm.platform.sockets import wait_for_pipe
@@ -171,7 +171,7 @@ def _parse(document: Document, request: messages.Open) -> Outcome:
 
     kind = request.file_format.kind
     # Discarded mail, for example, has been counted already.
-    is_explained = kind in (FileKind.MAIL, FileKind.MAILBOX) and counts.total() > 0
+    is_explained = counts.total() > 0 if kind in (FileKind.MAIL, FileKind.MAILBOX) else counts[NO_PROSE] > 0
     if not text and not is_explained:
         counts[_PDF_WITHOUT_TEXT if kind is FileKind.PDF else _NO_TEXT] += 1
     return messages.Parsed(text, [(remark, int(count)) for remark, count in counts.items() if count])

@@ -32,7 +32,7 @@ from numpy.typing import NDArray
 
 from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
 from peers.data.duplicates import Duplicates
-from peers.data.gather import DataFile, copy_errors, gather
+from peers.data.gather import DataFile, copy_errors
 from peers.data.masks import mask_prompts
 from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.shards.encoding import TokenizerEncoding
@@ -257,7 +257,7 @@ class ExampleReader:
         if chats and unit == "sequence":
             raise _wrong_unit_error(unit, chats[0], "conversations", "document" if texts else "conversation")
 
-        text = gather(texts, self.scratch, self.progress, duplicates.parts)
+        text = duplicates.gather(texts, self.scratch, self.progress)
         text_examples = find_examples(text, unit, self.sequence_length, self.encoding)
         if not chats:
             return text_examples

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import IO
 
+from swarm.platform import libreoffice
 from swarm.platform.files import remove_tree
 from swarm.runtime.hub_code import NO_HUB_KERNELS
 from swarm.sandbox import places
@@ -100,7 +101,7 @@ def start_sandboxed(
         command=tuple(command),
         control_fd=control_fd,
         shared_fd=shared_fd,
-        run=(*places.python_paths(), *(str(Path(path).absolute()) for path in programs)),
+        run=(*places.python_paths(), *libreoffice.needed_paths(), *(str(Path(path).absolute()) for path in programs)),
         read=tuple(str(path.absolute()) for path in data),
         files=places.system_settings(),
         write=(str(scratch.path.absolute()), *(str(path.absolute()) for path in writable)),

@@ -26,13 +26,13 @@ import blake3
 import msgspec
 from msgspec.structs import replace
 
+from peers.data.gather import extraction_version
 from peers.data.shards.layout import can_resume, files_of, unmark_duplicated
 from peers.data.shards.manifest import TOKENIZER_FOLDER, ShardEntry, shard_digest
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.position import PackPosition
 from peers.data.shards.writing import open_shard_name
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.documents.reading import EXTRACTION_VERSION
 from peers.documents.remarks import Remark
 from peers.machine.scratch import empty_folder, hidden_name, locked
 from swarm.platform.files import remove_file, remove_tree, sync_path
@@ -240,9 +240,9 @@ def journal_beside(out: Path, files: Sequence[TextFile], settings: object) -> Ge
 def file_identity(text: TextFile) -> tuple[object, ...]:
     """Return everything about a file that its tokens depend on."""
     settings = msgspec.to_builtins(text.file)
-    if text.file.is_document:
-        settings["extraction"] = EXTRACTION_VERSION
-    else:
+    if extraction := extraction_version([text.file]):
+        settings["extraction"] = extraction
+    if not text.file.is_document:
         del settings["excluded_mails"], settings["depth"]  # so that the journals of earlier releases stay valid
     return settings, text.size_bytes, text.stamp
 

@@ -25,7 +25,7 @@ from peers.data.shards.chat_files import local_file
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, read_manifest
-from peers.data.shards.pieces import OnProgress
+from peers.data.shards.pieces import OnProgress, reading_ahead
 from peers.data.shards.pinned import NO_PINS, PINS_NAME, Pins, read_pins, write_pins
 from peers.data.shards.pinning import describe_changes, pin_samples
 from peers.data.shards.position import PackPosition
@@ -121,8 +121,9 @@ def packed_text(
             earlier = blank
         with hidden_beside(folder, "tapestry join") as scratch:
             files = sort_by_dataset([local_file(file) for file in data.trained])
-            packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=data.never_trained)
-            end = write_shards(scratch, packing, PackPosition(), progress)
+            with reading_ahead(files) as files:
+                packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=data.never_trained)
+                end = write_shards(scratch, packing, PackPosition(), progress)
             if not end.shards:
                 remove_file(location / PINS_NAME, missing_ok=True)  # their text is gone with all the rest
             corpus = write_manifest_and_policy(scratch, packing, end, data.rules, name=name, tokenizer=tokenizer)

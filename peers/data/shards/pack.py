@@ -31,7 +31,7 @@ from peers.data.shards.importing import (
 )
 from peers.data.shards.journal import Journal, file_identity, journal_beside
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus
-from peers.data.shards.pieces import TextFile
+from peers.data.shards.pieces import TextFile, reading_ahead
 from peers.data.shards.position import PackPosition, PackTally
 from peers.data.shards.vocabulary import (
     MAX_VOCABULARY,
@@ -147,7 +147,7 @@ def pack(
 
     with journal_beside(out, files, _journal_settings(files, options)) as journal:
         try:
-            with _explain_write_errors(out):
+            with _explain_write_errors(out), reading_ahead(files) as files:
                 result = _pack(files, rules, journal, options, reporter)
                 rename_path(journal.corpus, out)
         except BaseException:

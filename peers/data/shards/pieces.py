@@ -8,12 +8,14 @@ A plain text file is one document, unless it contains the tokenizer's *separator
 
 import os
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
 from peers.data.gather import DataFile, Parts, parts_of
+from peers.data.read_ahead import ReadAhead
 from peers.data.text import read_errors
 from peers.documents.remarks import Remarks
 from swarm.sovereignty.files.formats import FileKind, format_of
@@ -52,6 +54,15 @@ class TextFile:
             status = os.stat(file.path)  # noqa: PTH116
         # Programs that copy files can restore the modification time, but not the change time.
         return cls(file, status.st_size, f"{status.st_mtime_ns} {status.st_ctime_ns}", partial(parts_of, file))
+
+
+@contextmanager
+def reading_ahead(files: Sequence[TextFile]) -> Generator[list[TextFile]]:
+    """Yield the same files, whose documents are extracted on several cores if they are read in this order."""
+    with ReadAhead(text.file for text in files) as ahead:
+        yield [
+            replace(text, parts=partial(ahead.parts_of, text.file)) if text.file in ahead else text for text in files
+        ]
 
 
 class DocumentPart(NamedTuple):

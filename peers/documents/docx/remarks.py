@@ -6,15 +6,15 @@ INVISIBLE = Remark(
     "passages of a DOCX that seem invisible by their colour, size, place or style are left out",
     "if readers do see them, save the document as PDF",
 )
-STRUCK_OUT = Remark("passages of a DOCX that are struck through are left out", "remove the line to keep them")
-PLACEHOLDER = Remark("prompts of a DOCX's form fields that were not filled in are left out")
+STRUCK_OUT = Remark("passages of a DOCX that are struck through are left out", is_routine=True)
+PLACEHOLDER = Remark("prompts of a DOCX's form fields that were not filled in are left out", is_routine=True)
 LEGACY_FONT = Remark(
     "passages of a DOCX in a font that draws other letters than it stores are left out",
     "convert them to Unicode",
 )
 EMBEDDED_FONT = Remark(
     "fonts that are embedded in a DOCX are not drawn, so any text that they show as bars is learnt",
-    "if it has such text, save the document as PDF",
+    is_routine=True,
 )
 UNKNOWN_SYMBOL = Remark(
     "symbols of a DOCX that have no known Unicode character are left out",
@@ -23,10 +23,7 @@ UNKNOWN_SYMBOL = Remark(
 NUMBER_FIELD = Remark(
     "numbers that the fields AUTONUM and LISTNUM of a DOCX draw are left out", "to keep them, save the document as PDF"
 )
-OBJECT = Remark(
-    "charts, diagrams, old equations and other objects in a DOCX are left out",
-    "to keep their text, save the document as PDF",
-)
+OBJECT = Remark("charts, diagrams, old equations and other objects in a DOCX are left out", is_routine=True)
 INSERTED_FILE = Remark("files that are embedded in a DOCX are left out", "save it again with Word")
 UNCLOSED_FIELD = Remark("text after a field of a DOCX that never ends is left out", "save it again with Word")
 COVERED = Remark(

@@ -15,10 +15,10 @@ from peers.documents.mail.headers import Headers, decode_header
 from peers.documents.mail_indexes import MAILDIR_FOLDERS
 from peers.documents.remarks import Remark
 
-DELETED = Remark("deleted mails are left out")
-SPAM = Remark("mails that are marked as spam are left out")
-DRAFT = Remark("drafts of mails are left out")
-INTERNAL = Remark("messages in which a mail server keeps a folder's internal data are left out")
+DELETED = Remark("deleted mails are left out", is_routine=True)
+SPAM = Remark("mails that are marked as spam are left out", is_routine=True)
+DRAFT = Remark("drafts of mails are left out", is_routine=True)
+INTERNAL = Remark("messages in which a mail server keeps a folder's internal data are left out", is_routine=True)
 IN_DISCARDED_FOLDER = Remark(
     "mails in a mailbox or folder with a name such as Trash, Junk or Drafts are left out", "rename it if you want them"
 )

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from peers.documents.remarks import Remark
 
-ATTACHED = Remark("attachments and encrypted parts of mail are left out", "save those with text as files")
+ATTACHED = Remark("attachments and encrypted parts of mail are left out", is_routine=True)
 
 _LINE_START = rb"\n[> \t]*+"
 _LINE_END = rb"[ \t\r]*+(?![^\n])"

@@ -20,13 +20,14 @@ from pathlib import Path
 import msgspec
 
 from peers.data.accounting import Accounting, accounting_of
+from peers.data.figures import without_figures
 from peers.data.withdrawn import without_withdrawn
 from peers.tools.build.manifest import DECISIONS_NAME, BuildManifest, Stage, read_manifest
 from peers.tools.build.settings import StageName
 from swarm.clock import unix_s
 from swarm.errors import DataError, PolicyError, StateError, UnlabelledDataError
 from swarm.sovereignty.files.formats import format_of
-from swarm.sovereignty.files.labelling import LabelledFile, label_folder, survey
+from swarm.sovereignty.files.labelling import LabelledFile, survey
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.permit import Decision, read_decision
 from swarm.sovereignty.policy import Dataset, Policy, read_policy
@@ -115,7 +116,7 @@ def read_labelled_folder(folder: Path, policy_path: Path, state: str = "") -> La
     Files that were withdrawn in the peer's folder `state` are left out.
     """
     policy = read_policy(policy_path)
-    files = label_folder(folder, policy)
+    files = without_figures(survey(folder, policy)).labelled
     if state:
         files = without_withdrawn(files, folder, Path(state))
     if not files:
@@ -126,7 +127,7 @@ def read_labelled_folder(folder: Path, policy_path: Path, state: str = "") -> La
 def accounting_for(manifest: BuildManifest) -> Accounting:
     """List the data files that no stage may train on or be scored on. Raises as `read_labelled_folder`."""
     folder = Path(manifest.data_folder)
-    files = survey(folder, read_policy(Path(manifest.policy)))
+    files = without_figures(survey(folder, read_policy(Path(manifest.policy))))
     usable = [file for file in files.labelled if not _BUILD_USES.isdisjoint(file.dataset.uses)]
     return accounting_of(folder, files, usable)
 

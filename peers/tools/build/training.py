@@ -26,7 +26,6 @@ from transformers.trainer import SCALER_NAME
 from peers.data.chat import Cause, ChatTemplate, ConversationTally, ModelCheck
 from peers.data.chat.stops import stop_tokens
 from peers.data.duplicates import Duplicates
-from peers.data.gather import gather
 from peers.documents.remarks import Remarks
 from peers.founding.turn_end import is_learnt
 from peers.models.reading import Reading, encoder
@@ -192,7 +191,7 @@ def _make_text_trainer(job: TrainStage, model: Any, reading: Reading, ranks: Ran
     count = settings.steps * settings.batch_size
     duplicate_filter = Duplicates(remarks, job.scoring.files)
     data = Windows(
-        texts=gather(job.files, scratch, read=duplicate_filter.parts),
+        texts=duplicate_filter.gather(job.files, scratch, lambda _: None),
         encode=encode,
         bytes_per_token=1 if reading.tokenizer is None else _BYTES_PER_TOKEN,
         count=count,

@@ -25,6 +25,7 @@ NO_FILE = "no regular file"
 ABOUT_DATA = "a card or metadata"
 MEGATRON_PAIR = 'Megatron\'s tokens, which only `tapestry corpus pack` takes, if the policy has the pattern "**/*.bin"'
 NO_PARTNER = f"{NO_DATA_FORMAT}: Megatron's tokens need a .bin and an .idx file of the same name"
+SCAN = f"{NO_DATA_FORMAT}: if it is a scan, `tesseract FILE NAME pdf` makes a PDF with its text"
 _PARTNER_ENDINGS = {MEGATRON_SUFFIX: ".idx", ".idx": MEGATRON_SUFFIX}
 _MAX_NAMED_FILES = 3
 """The number of files that a message names for each cause."""
@@ -50,14 +51,12 @@ _ENDINGS_BY_ADVICE = {
     "an unknown compression: repack it with gzip, zstd, xz or bzip2": (".lz4", ".lz", ".lzma", ".br", ".snappy", ".z"),
     "an unfinished download": (".part", ".partial", ".incomplete", ".crdownload"),
     "XML: extract its text, that of a Wikipedia dump with wikiextractor": (".xml",),
-    "a table in another format: save it as CSV or Parquet": (
-        *(".xlsx", ".xls", ".ods", ".orc", ".avro", ".sqlite", ".db"),
-    ),
-    "a document in another format: save it as .docx or .pdf, as `soffice --convert-to pdf` does": (
-        *(".doc", ".docm", ".dotx", ".odt", ".rtf", ".wpd", ".pages", ".ppt", ".pptx", ".odp"),
-    ),
+    "a table in another format: save it as CSV or Parquet": (".orc", ".avro", ".sqlite", ".db"),
+    "a document in another format: export it as .docx or .pdf": (".pages", ".one", ".pub", ".xps"),
+    SCAN: (".tif", ".tiff"),
     "a book or page in another format: convert it to .epub or .pdf": (".mobi", ".azw3", ".djvu", ".mht", ".mhtml"),
-    "mail in another format: export it as .eml or .mbox, as msgconvert and readpst do": (".msg", ".pst", ".emlx"),
+    "a mail of Outlook: `msgconvert FILE` saves it as .eml": (".msg",),
+    "mail in another format: export it as .eml or .mbox, as `readpst -e` does for Outlook": (".pst", ".ost", ".emlx"),
 }
 _ADVICE_BY_ENDING = {ending: advice for advice, endings in _ENDINGS_BY_ADVICE.items() for ending in endings}
 _NON_TEXT_ENDINGS = frozenset(
@@ -226,11 +225,11 @@ def _classify(entry: os.DirEntry[str], path: Path, name: str, endings: Container
         return LeftOut(path, "a linked folder")
     if not stat.S_ISREG(status.st_mode):
         return LeftOut(path, NO_FILE)
-    is_word_lock_file = entry.name.startswith("~$") and path.suffix == ".docx"
-    if entry.name.startswith(".") or is_word_lock_file:
+    file_format = format_of(entry.name)
+    is_office_lock_file = entry.name.startswith("~$") and file_format is not None and file_format.is_document
+    if entry.name.startswith(".") or is_office_lock_file:
         return LeftOut(path, HIDDEN)
 
-    file_format = format_of(entry.name)
     if file_format is None and path.suffix.lower() not in endings:
         return _explain_unknown_file(path, status.st_size)
     return DataFile(path, name, file_format, status.st_size, (status.st_dev, status.st_ino))

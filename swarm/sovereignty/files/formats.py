@@ -9,6 +9,7 @@ from enum import StrEnum
 from pathlib import PurePath
 from typing import Literal
 
+from swarm.platform import libreoffice
 from swarm.sovereignty.files.patterns import normalise_name
 
 
@@ -30,6 +31,9 @@ class FileKind(StrEnum):
     EPUB = "EPUB"
     MAIL = "a mail"
     MAILBOX = "a mailbox"
+    OFFICE_TEXT = "an office document"
+    SLIDES = "a presentation"
+    SHEETS = "a spreadsheet"
 
 
 Packed = Literal["", "gz", "zst", "xz", "bz2"]
@@ -48,13 +52,24 @@ _KINDS = {
 }
 _DOCUMENTS = {
     ".pdf": FileKind.PDF,
-    ".docx": FileKind.DOCX,
+    **dict.fromkeys((".docx", ".docm", ".dotx"), FileKind.DOCX),
     **dict.fromkeys((".html", ".htm", ".xhtml"), FileKind.HTML),
     ".epub": FileKind.EPUB,
     ".eml": FileKind.MAIL,
     ".mbox": FileKind.MAILBOX,
 }
-_KINDS.update(_DOCUMENTS)
+_CONVERTED = {
+    **dict.fromkeys((".doc", ".odt", ".ott", ".fodt", ".rtf", ".wpd"), FileKind.OFFICE_TEXT),
+    **dict.fromkeys((".ppt", ".pptx", ".pptm", ".pps", ".ppsx", ".potx", ".odp", ".fodp"), FileKind.SLIDES),
+    **dict.fromkeys((".xls", ".xlsx", ".xlsm", ".xlsb", ".ods", ".fods"), FileKind.SHEETS),
+}
+_COMPONENTS: dict[FileKind, libreoffice.Component] = {
+    FileKind.OFFICE_TEXT: "writer",
+    FileKind.SLIDES: "impress",
+    FileKind.SHEETS: "calc",
+}
+"""The program of LibreOffice that converts each of these kinds."""
+_KINDS.update(_DOCUMENTS | _CONVERTED)
 _WIKI = re.compile(r"wiki_[0-9]{2,}")
 """The names that wikiextractor gives its files. They have no ending."""
 TOKENS_SUFFIX = ".tokens.bin"
@@ -63,8 +78,8 @@ MEGATRON_SUFFIX = ".bin"
 """The ending of the tokens that `tapestry corpus pack` can import. It is too common to make a file a data file."""
 _PACKED: dict[str, Packed] = {".gz": "gz", ".zst": "zst", ".zstd": "zst", ".xz": "xz", ".bz2": "bz2"}
 
-DATA_SUFFIXES = tuple(_KINDS)
-"""The known endings, for messages. Each may be followed by one of `PACKED_SUFFIXES`."""
+DATA_SUFFIXES = tuple(suffix for suffix in _KINDS if suffix not in _CONVERTED)
+"""The endings that need no converter, for messages. Each may be followed by one of `PACKED_SUFFIXES`."""
 PACKED_SUFFIXES = tuple(_PACKED)
 """The endings of compressed files."""
 
@@ -84,7 +99,19 @@ class Format:
     @property
     def is_document(self) -> bool:
         """Whether the text has to be extracted, as from a PDF."""
-        return self.kind in _DOCUMENTS.values()
+        return self.kind in _DOCUMENTS.values() or self.is_converted
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether LibreOffice has to convert the file before its text is extracted."""
+        return self.kind in _COMPONENTS
+
+
+def missing_converter(kind: FileKind) -> str:
+    """Return why this machine cannot read a kind of file, with the remedy, or an empty string if it can."""
+    if kind not in _COMPONENTS or libreoffice.is_installed(_COMPONENTS[kind]):
+        return ""
+    return f"only LibreOffice reads this format: {libreoffice.install_advice()}"
 
 
 def format_of(name: str) -> Format | None:

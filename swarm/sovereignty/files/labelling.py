@@ -14,6 +14,7 @@ is a file name's extension, and a *card* is a file that describes a data set. Th
 7. For a user's own script, files of any format are data if a pattern names their ending, such as `**/*.png`.
 8. An exclusion such as `a.mbox#7` leaves the mailbox in its data set, without its seventh mail.
 9. A command may read further endings, as packing does Megatron's `.bin`. They are data only if a pattern names them.
+10. Files that LibreOffice would have to convert are left out if it is not installed.
 """
 
 import re
@@ -32,7 +33,7 @@ from swarm.sovereignty.files.data_folder import (
     list_folder,
     metadata_keyword,
 )
-from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, pattern_for
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, missing_converter, pattern_for
 from swarm.sovereignty.files.patterns import DatasetPattern, Patterns, normalise_name
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
@@ -154,7 +155,7 @@ def _named_endings(policy: Policy) -> set[str]:
 def _skip_unless_named(
     file: DataFile, matching: Collection[DatasetPattern], script_sees_folder: bool, script_endings: Collection[str]
 ) -> LeftOut | None:
-    """Leave out a card or a document that no pattern names explicitly (rules 5 and 6), or else return None.
+    """Leave out a card or a document that no pattern names explicitly (rules 5, 6 and 10), or else return None.
 
     Args:
         matching: The patterns that match the file, each with the index of its data set.
@@ -167,8 +168,9 @@ def _skip_unless_named(
     if not always_needs_label and _is_unnamed_card(file, patterns):
         return LeftOut(file.path, ABOUT_DATA)
 
-    is_document = file.format is not None and file.format.is_document
-    if is_document and ending not in script_endings:
+    if file.format is not None and file.format.is_document and ending not in script_endings:
+        if why := missing_converter(file.format.kind):
+            return LeftOut(file.path, why, file.size_bytes)
         needed_pattern = pattern_for(file.path.name)
         if not _names_ending(patterns, needed_pattern.removeprefix("**/*")):
             why = f'its text is extracted only if a pattern names its ending, as "{needed_pattern}"'

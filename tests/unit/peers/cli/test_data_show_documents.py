@@ -12,7 +12,7 @@ from tests.command_line import tapestry
 from tests.unit.peers.data.data_folder import data_show_report, write_data_folder
 from tests.unit.peers.data.packing import invoke_pack, pack_corpus, read_packed_texts, write_tokenizer
 from tests.unit.peers.data.policies import write_open_policy
-from tests.unit.peers.data.sample_documents import SCANNED_PAGE, make_docx, make_mbox, make_pdf
+from tests.unit.peers.data.sample_documents import SCANNED_PAGE, make_docx, make_mail, make_mbox, make_pdf
 from tests.unit.peers.documents.parser_faults import make_plain_mail
 
 FILES = 'files = ["**/*.docx", "*.html", "*.mbox", "*.pdf", "*.eml", "*.jsonl"]'
@@ -150,9 +150,9 @@ def test_the_readable_mails_of_a_mailbox_are_printed(data: Path) -> None:
 
 
 def test_a_file_that_cannot_be_printed_is_explained(data: Path) -> None:
-    (data / "a.odt").write_bytes(b"")
+    (data / "a.pages").write_bytes(b"")
 
-    assert "save it as .docx" in tapestry("data", "show", data / "a.odt", code=1)
+    assert "export it as .docx" in tapestry("data", "show", data / "a.pages", code=1)
     assert "has no file b.pdf" in tapestry("data", "show", data, "--file", "b.pdf", code=2)
     assert "with --file" in tapestry("data", "show", data / "z.html", "--policy", data / "policy.toml", code=2)
 
@@ -170,3 +170,28 @@ def test_arguments_of_a_tool_call_that_were_encoded_twice_are_refused_as_such(tm
 
     assert "turn 2 of 'messages': the arguments of a tool call were encoded as JSON twice" in refusal
     assert "secret" not in refusal
+
+
+def test_a_folder_is_described_before_it_has_a_policy(tmp_path: Path) -> None:
+    files = {"a/minutes.docx": make_docx("<p><r><t>Minutes</t></r></p>"), "bad.docx": b"", "sums.csv": b"a,b\n1,2\n"}
+
+    result = show(write_data_folder(tmp_path, files))
+
+    assert "a/minutes.docx: a, sovereign, DOCX" in result.stdout
+    assert "sums.csv: no prose" in result.stdout
+    assert "ISO 3166" not in result.stdout
+    assert "bad.docx: it is damaged" in result.stderr
+    assert "[[dataset]]" in result.stderr
+    assert result.stderr.endswith("[unlabelled]\n")
+    assert result.exit_code == 1
+    assert not (tmp_path / "policy.toml").exists()
+
+
+def test_attachments_and_copies_are_no_remarks_on_single_files(tmp_path: Path) -> None:
+    mails = dict.fromkeys(["a.eml", "b.eml"], make_mail("Ferry", "The pier is open."))
+
+    report = data_show_report(write_data_folder(tmp_path, mails, patterns=["*.eml"]))
+
+    assert [file["remarks"] for file in report["files"]] == [[], []]
+    assert "attachments and encrypted parts of mail are left out: 2" in report["warnings"]
+    assert any(line.startswith("duplicates of earlier documents are kept: 1 in b.eml") for line in report["warnings"])

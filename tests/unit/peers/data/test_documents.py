@@ -144,11 +144,10 @@ def test_a_code_page_is_used_when_it_is_given_and_proposed_when_not() -> None:
         read_documents(content, "a.csv")
 
 
-def test_a_wrong_or_unknown_code_page_is_refused() -> None:
+def test_a_code_page_does_not_apply_to_utf8_and_has_to_exist() -> None:
     text = "id;text\n1;Zażółć gęślą jaźń\n"
 
-    with pytest.raises(DataError, match="UTF-8 text, not cp1250: label it in a data set without `encoding`"):
-        read_documents(text.encode("utf-8"), "a.csv", encoding="cp1250")
+    assert read_documents(text.encode("utf-8"), "a.csv", encoding="cp1250") == ["Zażółć gęślą jaźń"]
     with pytest.raises(DataError, match="no encoding is called 'cp99'"):
         read_documents(text.encode("cp1250"), "a.csv", encoding="cp99")
 
@@ -225,7 +224,7 @@ def test_an_empty_file_has_no_documents(name: str, content: bytes) -> None:
         ("a.csv", 'id,text\n1,"one\ntwo"\n2,"secret\n', "line 4: a quotation mark opens a text, and none closes it"),
         ("a.csv", 'id,text\n1,"one "secret" two"\n', "line 2: a quotation mark within a text"),
         ("a.csv", "text,text\n1,2\n", "two columns are called 'text'"),
-        ("a.doc", "secret", "no data file"),
+        ("a.pages", "secret", "no data file"),
     ],
     ids=lambda text: text[:30],
 )

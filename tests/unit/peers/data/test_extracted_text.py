@@ -68,7 +68,7 @@ def test_every_format_packs_to_the_same_text_without_its_base64(tmp_path: Path, 
 
     assert read_packed_texts(tmp_path / "out") == [f"{TITLE}\n\n{BODY} []"] * len(files)
     assert "extracts the text of 7 files" in report["stderr"]  # all but Markdown and JSON lines
-    assert "mail are left out: 1 in a.eml, 1 in a.mbox.gz" in report["stderr"]
+    assert "mail are left out: 2\n" in report["stderr"]
     one_in_each_file = ", ".join(f"1 in {name}" for name in sorted(files))
     assert f"base64 are left out: {one_in_each_file}" in report["stderr"]
 
@@ -89,15 +89,16 @@ def test_scans_and_damaged_pages_are_counted_and_named(tmp_path: Path) -> None:
 
 
 def test_documents_need_a_pattern_with_their_ending_and_a_known_format(tmp_path: Path) -> None:
-    write_data_folder(tmp_path, dict.fromkeys(["a.txt", "b.pdf", "c.msg", "d.odt"], BODY.encode()))
+    write_data_folder(tmp_path, dict.fromkeys(["a.txt", "b.pdf", "c.msg", "d.pages", "e.tiff"], BODY.encode()))
     write_open_policy(tmp_path, all='files = ["*"]', other='files = ["b*"]')
 
-    pdf, outlook_mail, open_document = data_show_report(tmp_path)["left_out"]
+    pdf, outlook_mail, other_document, scan = data_show_report(tmp_path)["left_out"]
 
     # Each reason says what would work instead.
     assert '"**/*.pdf"' in pdf["why"]
     assert ".eml" in outlook_mail["why"]
-    assert ".docx" in open_document["why"]
+    assert ".docx" in other_document["why"]
+    assert "tesseract" in scan["why"]
 
 
 def make_docx_that_claims(*, unpacked_bytes: int) -> bytes:

@@ -32,7 +32,7 @@ AS_BYTES = Reading(folder=None, tokenizer=None, boundary=0)
 def add_files(folder: Path, *names: str) -> None:
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text("x" * 1000)
+        (folder / name).write_text("text\n" + "x" * 995)
 
 
 def label(folder: Path, *names: str) -> DataSelection:

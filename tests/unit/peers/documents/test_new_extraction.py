@@ -73,6 +73,18 @@ def test_a_copy_without_documents_is_kept(tmp_path: Path, monkeypatch: pytest.Mo
     assert read_bytes == 0
 
 
+def test_a_copy_of_text_with_an_encoding_is_packed_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    data = write_data_folder(tmp_path / "data", {"b.txt": BOOK})
+    write_open_policy(data, book='files = ["*.txt"]\nencoding = "cp1252"')
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(gather, "EXTRACTION_VERSION", BEFORE_VERSIONS)
+        pack(data, tmp_path / "state")
+
+    _, read_bytes = pack(data, tmp_path / "state")
+
+    assert read_bytes >= len(BOOK)
+
+
 def test_an_interrupted_packing_depends_on_the_extraction_only_for_documents(tmp_path: Path) -> None:
     write_data_folder(tmp_path, {"a.html": b"a", "b.txt": b"b"})
     earlier_keys = ["path", "field", "encoding", "dataset", "quoting", "drop_duplicates"]
