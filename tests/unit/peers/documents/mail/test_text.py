@@ -16,6 +16,7 @@ from tests.unit.peers.documents.mail.samples import (
     Result,
     make_mail,
     make_mail_of,
+    make_mailbox,
     make_multipart,
     make_part,
     read,
@@ -185,3 +186,13 @@ def test_a_mail_that_resembles_a_web_page_keeps_its_whole_text() -> None:
     (text,) = read(make_mail("Content-Type: text/html", site_page(ARTICLE))).texts
 
     assert all(passage in text for passage in (*PARAGRAPHS, *BOILERPLATE))
+
+
+@pytest.mark.parametrize("saved_as", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("declared", ["utf-8", "iso-8859-1", "utf-16"])
+def test_a_file_that_was_saved_as_utf16_is_read_whatever_its_mail_declares(saved_as: str, declared: str) -> None:
+    mail = make_mail(f"Content-Type: text/plain; charset={declared}", "Die Fähre fährt.")
+    mailbox = make_mailbox(mail, mail)
+
+    assert read(mail.decode().encode(saved_as)).texts == ["Ferry\n\nDie Fähre fährt."]
+    assert read(mailbox.decode().encode(saved_as), "a.mbox").texts == ["Ferry\n\nDie Fähre fährt."] * 2
