@@ -14,6 +14,7 @@ from swarm.sovereignty.files.data_folder import (
     NO_DATA_FORMAT,
     NO_PARTNER,
     SCAN,
+    STYLE_SHEET,
     LeftOut,
     describe_left_out,
     list_folder,
@@ -58,7 +59,7 @@ def data_patterns(folder: Path, *, script_sees_folder: bool = False) -> tuple[st
     listing = list_folder(folder, enter_hidden=False)
     patterns = {pattern_for(file.path.name) for file in listing.files if not metadata_keyword(file.path.name)}
     if script_sees_folder:
-        causes = (NO_DATA_FORMAT, MEGATRON_PAIR, NO_PARTNER, SCAN)
+        causes = (NO_DATA_FORMAT, MEGATRON_PAIR, NO_PARTNER, SCAN, STYLE_SHEET)
         unknown = (entry for entry in listing.left_out if entry.why in causes)
         suffixes = (entry.path.suffix for entry in unknown)
         patterns |= {f"**/*{normalise_name(suffix)}" for suffix in suffixes if suffix[1:].isalnum()}

@@ -26,6 +26,7 @@ ABOUT_DATA = "a card or metadata"
 MEGATRON_PAIR = 'Megatron\'s tokens, which only `tapestry corpus pack` takes, if the policy has the pattern "**/*.bin"'
 NO_PARTNER = f"{NO_DATA_FORMAT}: Megatron's tokens need a .bin and an .idx file of the same name"
 SCAN = f"{NO_DATA_FORMAT}: if it is a scan, `tesseract FILE NAME pdf` makes a PDF with its text"
+STYLE_SHEET = "a style sheet, which only decides what web pages show"
 _PARTNER_ENDINGS = {MEGATRON_SUFFIX: ".idx", ".idx": MEGATRON_SUFFIX}
 _MAX_NAMED_FILES = 3
 """The number of files that a message names for each cause."""
@@ -54,6 +55,7 @@ _ENDINGS_BY_ADVICE = {
     "a table in another format: save it as CSV or Parquet": (".orc", ".avro", ".sqlite", ".db"),
     "a document in another format: export it as .docx or .pdf": (".pages", ".one", ".pub", ".xps"),
     SCAN: (".tif", ".tiff"),
+    STYLE_SHEET: (".css",),
     "a book or page in another format: convert it to .epub or .pdf": (".mobi", ".azw3", ".djvu", ".mht", ".mhtml"),
     "a mail of Outlook: `msgconvert FILE` saves it as .eml": (".msg",),
     "mail in another format: export it as .eml or .mbox, as `readpst -e` does for Outlook": (".pst", ".ost", ".emlx"),
@@ -63,6 +65,7 @@ _NON_TEXT_ENDINGS = frozenset(
     (
         *(".png", ".jpg", ".jpeg", ".gif", ".webp", ".svg", ".tif", ".tiff", ".wav", ".mp3", ".flac", ".ogg", ".mp4"),
         *(".py", ".sh", ".ipynb", ".toml", ".yaml", ".yml", ".lock", ".log", ".key", ".pass", ".safetensors", ".idx"),
+        *(".css", ".js", ".woff", ".woff2"),  # saved with web pages
     )
 )
 """The endings of files that nobody expects to be trained on."""
