@@ -65,6 +65,8 @@ class ParserProcess:
 
     def __init__(self, *, converts: bool = False) -> None:
         """Start the process. One that `converts` gets a temporary folder for LibreOffice. Raises TapestryError."""
+        self.converts = converts
+        self.has_crashed = False
         self._scratch = tempfile.mkdtemp(prefix="tapestry-office-") if converts else ""
         # Linux kills the process when the thread that started it ends, so it gets a thread that lives just as long.
         self._starter = ThreadPoolExecutor(1, "parser process")
@@ -137,7 +139,7 @@ class ParserProcess:
 
     @property
     def is_reusable(self) -> bool:
-        limit_bytes = _MAX_REUSED_BYTES + (_LIBREOFFICE_BYTES if self._scratch else 0)
+        limit_bytes = _MAX_REUSED_BYTES + (_LIBREOFFICE_BYTES if self.converts else 0)
         return self._is_between_files and self._memory_bytes() <= limit_bytes
 
     def close(self) -> None:
@@ -248,6 +250,7 @@ class ParserProcess:
             return _out_of_time(self._started.limit_s)
         if code == KILLED_CODE:
             return "its parser was killed, perhaps because the machine ran out of memory: try again"
+        self.has_crashed = True
         if code < 0:
             name = signal_name(code) if sys.platform == "win32" else signal.strsignal(-code)
             return _crashed(name or f"signal {-code}")
@@ -270,13 +273,24 @@ it inherits."""
 
 def parse_file(file: BinaryIO, request: messages.Open) -> Generator[Outcome]:
     """Yield a file's outcomes as `ParserProcess.outcomes` does. Files that are open together get a process each."""
-    process = _take_idle_process(request) or _start_process(request)
+    process = _take_idle_process(request)
+    if process is not None and request.file_format.is_converted:
+        # LibreOffice may crash on a sound file because of an earlier one, such as slides after a spreadsheet.
+        outcomes = list(_outcomes_of(process, file))
+        if not process.has_crashed:
+            yield from outcomes
+            return
+        process = None
+    yield from _outcomes_of(process or _start_process(request), file)
+
+
+def _outcomes_of(process: ParserProcess, file: BinaryIO) -> Generator[Outcome]:
     try:
         with closing(process.outcomes(file)) as outcomes:
             yield from outcomes
     finally:
         if process.is_reusable:
-            _idle_processes[os.getpid(), request.file_format.is_converted].append(process)
+            _idle_processes[os.getpid(), process.converts].append(process)
         else:
             process.close()
 

@@ -97,6 +97,23 @@ def test_a_file_that_hangs_the_converter_is_named_and_no_copy_of_it_stays(
     assert not list(temporary.iterdir())
 
 
+@WITH_STAND_IN
+def test_a_crash_that_an_earlier_file_has_caused_costs_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.data.read_ahead.count_processes", lambda: 1)
+    crash = "import os, signal; os.kill(os.getppid(), signal.SIGABRT)"
+    # All files of one process are converted below one folder.
+    files = {
+        "a.odt": text_file("First", script="(source.parents[1] / 'trace').touch()"),
+        "b.odt": text_file("Second", script=f"if (source.parents[1] / 'trace').exists(): {crash}"),
+        "c.odt": text_file("Third", script=crash),
+    }
+
+    report = show(tmp_path, files, code=1)
+
+    assert [file["text"].strip() for file in report["files"]] == ["First", "Second"]
+    assert report["exclude"] == {"texts": ["c.odt"]}
+
+
 @NEEDS_LANDLOCK
 @WITH_STAND_IN
 def test_the_converter_reaches_neither_other_files_nor_the_network(tmp_path: Path) -> None:
