@@ -11,8 +11,8 @@ from swarm.storage.documents import read_documents
 from swarm.text.escaping import shell_word
 
 START_ANEW = (
-    "`tapestry audit withdraw` shows the last clean round. Continue from it in a new run, with `tapestry successor "
-    "STATE FOLDER --round N`, or with `tapestry export STATE --round N` and `tapestry found --adopt`"
+    "`tapestry audit withdraw` shows the last clean round. Continue from it in a new run, with `tapestry export STATE "
+    "--round N` and `tapestry found --adopt`, or in a consortium with `tapestry successor STATE FOLDER --round N`"
 )
 
 
