@@ -1,10 +1,10 @@
-"""Limits the work on one document by the size of its file, so that a small file cannot take hours or gigabytes."""
+"""Limits the work on one document, so that a small file cannot take hours or gigabytes, and a hang ends quickly."""
 
 import io
+from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import BinaryIO
-
-from swarm.sovereignty.files.formats import FileKind
 
 MAX_BYTES = 2**27
 """Of one document's markup, and of one mail."""
@@ -13,7 +13,9 @@ SAVE_AS_TEXT = "if you trust it, save its text as .txt"
 _MIB = 2**20
 _ALWAYS_BYTES = 8 * _MIB
 _MAX_TIMES = 100
-_COMPRESSED_KINDS = (FileKind.PDF, FileKind.DOCX, FileKind.EPUB)
+
+ON_PROGRESS = ContextVar[Callable[[int], None] | None]("on_progress", default=None)
+"""Is called with the size of each page or part that a parser takes up, so that the parser gets the time for it."""
 
 
 class RefusedError(Exception):
@@ -26,18 +28,17 @@ class ParserLimits:
 
     memory_bytes: int = 1024 * _MIB
     base_s: float = 15
-    markup_s_per_mib: float = 10
-    """The further time for each MiB of HTML or mail."""
-    compressed_s_per_mib: float = 60
-    """The same for PDF, DOCX and EPUB, which hold much more text in each MiB."""
+    """The time for each step, such as a page of a PDF, a part of a DOCX or EPUB, a web page or a mail."""
+    s_per_mib: float = 30
+    """The further time for each MiB that a step has unpacked. Ordinary documents need a tenth of it or less."""
     max_s: float = 1800
+    """The time for all steps together."""
     blocked_s: float = 60
     """How long the process may use no processor time, while its parent waits for it."""
 
-    def seconds_for(self, kind: FileKind, size_bytes: int) -> float:
-        """Return the processor time for a document of this size."""
-        s_per_mib = self.compressed_s_per_mib if kind in _COMPRESSED_KINDS else self.markup_s_per_mib
-        return min(self.max_s, self.base_s + int(s_per_mib * size_bytes / _MIB))
+    def seconds_for(self, size_bytes: int) -> float:
+        """Return the processor time for a step of this size."""
+        return min(self.max_s, self.base_s + int(self.s_per_mib * size_bytes / _MIB))
 
 
 def out_of_memory(limits: ParserLimits) -> str:
@@ -47,7 +48,7 @@ def out_of_memory(limits: ParserLimits) -> str:
 
 
 class Budget:
-    """Counts the bytes that a file unpacks to. Pictures are never unpacked."""
+    """Counts the bytes that a file unpacks to, which is also how its parser reports progress."""
 
     def __init__(self, file: BinaryIO) -> None:
         size_bytes = file.seek(0, io.SEEK_END)
@@ -60,3 +61,6 @@ class Budget:
         if self._left < 0:
             cause = f"it unpacks to more than {self.limit:,} bytes, the limit for a file of its size"
             raise RefusedError(f"{cause}: {SAVE_AS_TEXT}")
+        on_progress = ON_PROGRESS.get()
+        if on_progress is not None:
+            on_progress(size_bytes)

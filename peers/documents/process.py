@@ -222,8 +222,8 @@ class ParserProcess:
 
 
 def _out_of_time(limit_s: float) -> str:
-    limit = f"{limit_s:g} seconds of processor time"
-    return f"reading it takes more than {limit}, the limit for a document of its size: {SAVE_AS_TEXT}"
+    limit = f"{limit_s:.4g} seconds of processor time"
+    return f"one of its parts takes more than {limit}, the limit for its size: {SAVE_AS_TEXT}"
 
 
 def _crashed(detail: str) -> str:

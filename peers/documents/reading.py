@@ -19,7 +19,7 @@ from peers.documents.process import parse_file
 from peers.documents.remarks import Remark, Remarks, Unreadable
 from swarm.sovereignty.files.formats import FileKind, Format
 
-EXTRACTION_VERSION = 2
+EXTRACTION_VERSION = 3
 """Raise this whenever a document gives other text. Whatever was made from documents, such as a packed copy, is then
 made again."""
 LIMITS = ParserLimits()

@@ -18,10 +18,11 @@ from peers.documents import messages
 from peers.documents.compressed import DecompressionError
 from peers.documents.extract import Document, documents_of
 from peers.documents.garbage import without_garbage
-from peers.documents.limits import RefusedError, out_of_memory
+from peers.documents.limits import ON_PROGRESS, RefusedError, out_of_memory
 from peers.documents.messages import BLOCK_BYTES
 from peers.documents.remarks import MailPlace, Remark
-from swarm.platform.limits import limit_memory, limit_processor_time, prepare_limits
+from peers.documents.timer import Timer
+from swarm.platform.limits import limit_memory, prepare_limits
 from swarm.platform.processes import die_with_parent, ignore_stop_signals
 from swarm.platform.sockets import wait_for_pipe
 from swarm.sovereignty.files.formats import FileKind
@@ -136,16 +137,12 @@ def _serve_file(parent: _Parent, request: messages.Open) -> None:
 
 def _outcomes(parent: _Parent, request: messages.Open) -> Iterator[Outcome]:
     """Yield the outcome of each document. A fault of the whole file is the last one."""
-    kind = request.file_format.kind
     excluded_mails = set(request.excluded_mails)
     file = cast(BinaryIO, io.BufferedReader(_ParentsFile(parent, request)))
 
-    def start_timer(size_bytes: int, mail: MailPlace | None = None) -> None:
-        limit_s = request.limits.seconds_for(kind, size_bytes)
-        limit_processor_time(limit_s)
-        parent.send(messages.Started(limit_s, mail))
-
-    start_timer(request.size_bytes)
+    timer = Timer(request.limits, lambda limit_s, mail: parent.send(messages.Started(limit_s, mail)))
+    ON_PROGRESS.set(timer.extend)
+    timer.start(request.size_bytes)
     try:
         for document in documents_of(file, request.file_format, request.encoding, os.fsdecode(request.path)):
             mail = document.mail
@@ -154,10 +151,10 @@ def _outcomes(parent: _Parent, request: messages.Open) -> Iterator[Outcome]:
             elif mail is not None and mail.number in excluded_mails:
                 yield messages.Parsed("", [(_EXCLUDED, 1)])
             else:
-                start_timer(document.size_bytes, mail)
+                timer.start(document.size_bytes, mail)
                 yield _parse(document, request)
             if mail is not None:
-                start_timer(request.size_bytes)  # for the search for the next mail
+                timer.start(request.size_bytes)  # for the search for the next mail
     except Exception as error:  # noqa: BLE001 - parsers raise errors of any type for damaged files
         yield _explain(error, request, None)
 

@@ -1,14 +1,15 @@
 """Finds the annotations that hide text without being drawn, and those that show text of their own."""
 
 import ctypes
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 import pypdfium2 as pdfium
 import pypdfium2.raw as pdfium_c
 
 from peers.documents.limits import RefusedError
 from peers.documents.pdf.geometry import Box
-from peers.documents.pdf.objects import Handle
 
 MAX_PAGE_ANNOTATIONS = 10_000
 _EMPTY_STRING_BYTES = 2
@@ -37,7 +38,7 @@ class Annotations:
     with_text: int = 0
 
 
-def read_annotations(page: pdfium.PdfPage, redacted_lines: dict[int, list[Box]]) -> Annotations:
+def read_annotations(page: pdfium.PdfPage, redacted_lines: Callable[[int], list[Box]]) -> Annotations:
     """Return what matters about a page's annotations, and prepare them for rendering, without the icons of notes."""
     count = pdfium_c.FPDFPage_GetAnnotCount(page.raw)
     if count > MAX_PAGE_ANNOTATIONS:
@@ -46,23 +47,23 @@ def read_annotations(page: pdfium.PdfPage, redacted_lines: dict[int, list[Box]])
     annotations = Annotations()
     for index in range(count):
         handle = pdfium_c.FPDFPage_GetAnnot(page.raw, index)
-        if handle:
-            _add(handle, redacted_lines.get(index, []), annotations)
-            pdfium_c.FPDFPage_CloseAnnot(handle)
+        if pdfium_c.FPDFAnnot_GetSubtype(handle) == pdfium_c.FPDF_ANNOT_REDACT:
+            annotations.covers += redacted_lines(index) or [_rectangle(handle)]
+        elif handle:
+            _add(handle, annotations)
+        pdfium_c.FPDFPage_CloseAnnot(handle)
     return annotations
 
 
-def _add(handle: Handle, redacted_lines: list[Box], annotations: Annotations) -> None:
+def _add(handle: Any, annotations: Annotations) -> None:
     subtype = pdfium_c.FPDFAnnot_GetSubtype(handle)
-    if subtype == pdfium_c.FPDF_ANNOT_REDACT:
-        annotations.covers += redacted_lines or [_rectangle(handle)]
-        return
     if pdfium_c.FPDFAnnot_GetFlags(handle) & _NOT_SHOWN:
         return
     if subtype == pdfium_c.FPDF_ANNOT_LINK:
         if _border_width_pt(handle) > _MAX_FRAME_PT:
             annotations.possible_covers.append(_rectangle(handle))
-        return
+        if not pdfium_c.FPDFAnnot_HasKey(handle, b"AP"):
+            return
     if _is_icon_or_popup(handle, subtype):
         pdfium_c.FPDFAnnot_SetFlags(handle, pdfium_c.FPDF_ANNOT_FLAG_HIDDEN)
         return
@@ -81,39 +82,34 @@ def _add(handle: Handle, redacted_lines: list[Box], annotations: Annotations) ->
         annotations.with_text += _has_string(handle, b"Contents")
     elif subtype == pdfium_c.FPDF_ANNOT_WIDGET:
         annotations.with_text += _has_string(handle, b"V")
-        _draw_as_annotation(handle)
+        # PDFium draws form fields only for an interactive viewer, so this takes their subtype away.
+        pdfium_c.FPDFAnnot_SetStringValue(handle, b"Subtype", (ctypes.c_ushort * 1)())
 
 
-def _is_icon_or_popup(handle: Handle, subtype: int) -> bool:
+def _is_icon_or_popup(handle: Any, subtype: int) -> bool:
     """Return whether an annotation only happens to lie on text. A note with a large picture of its own is a cover."""
     if subtype not in _ICONS:
         return subtype == pdfium_c.FPDF_ANNOT_POPUP
-    rectangle = _rectangle(handle)
-    is_small = max(rectangle.width, rectangle.height) <= _MAX_ICON_PT
+    left, bottom, right, top = _rectangle(handle)
+    is_small = max(right - left, top - bottom) <= _MAX_ICON_PT
     return is_small or not pdfium_c.FPDFAnnot_HasKey(handle, b"AP")
 
 
-def _border_width_pt(handle: Handle) -> float:
+def _border_width_pt(handle: Any) -> float:
     horizontal_radius, vertical_radius, width = (ctypes.c_float() for _ in range(3))
     pdfium_c.FPDFAnnot_GetBorder(handle, horizontal_radius, vertical_radius, width)
     return width.value
 
 
-def _draw_as_annotation(widget: Handle) -> None:
-    """Take the subtype from a form field, since PDFium draws those only for an interactive viewer."""
-    empty_string = (ctypes.c_ushort * 1)()
-    pdfium_c.FPDFAnnot_SetStringValue(widget, b"Subtype", empty_string)
-
-
-def _has_string(handle: Handle, key: bytes) -> bool:
+def _has_string(handle: Any, key: bytes) -> bool:
     if pdfium_c.FPDFAnnot_GetValueType(handle, key) != pdfium_c.FPDF_OBJECT_STRING:
         return False
     return pdfium_c.FPDFAnnot_GetStringValue(handle, key, None, 0) > _EMPTY_STRING_BYTES
 
 
-def _rectangle(handle: Handle) -> Box:
+def _rectangle(handle: Any) -> Box:
     rectangle = pdfium_c.FS_RECTF()
     pdfium_c.FPDFAnnot_GetRect(handle, rectangle)
     left, right = sorted((rectangle.left, rectangle.right))
     bottom, top = sorted((rectangle.bottom, rectangle.top))
-    return Box(left, bottom, right, top)
+    return left, bottom, right, top

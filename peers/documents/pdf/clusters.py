@@ -1,82 +1,68 @@
-"""Combines glyphs to *clusters*: the smallest pieces of text that keep their inner order, such as a letter with marks.
-
-From here on, positions are relative to the direction of writing, so rotated and vertical text needs no special cases.
-"""
+"""Gives clusters their final text: with ActualText, ligatures in logical order, and marks attached to their letters."""
 
 import itertools
-import math
 import unicodedata
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import replace
 
-from peers.documents.pdf.fonts import plain_characters
-from peers.documents.pdf.glyphs import UNKNOWN, Glyph
+from peers.documents.pdf.fonts import UNKNOWN, plain_characters
+from peers.documents.pdf.glyphs import Cluster
 from peers.documents.pdf.indic import flag_early_vowel
+from peers.documents.pdf.objects import ActualText
 from peers.documents.pdf.scripts import has_right_to_left, has_shaped_script, is_mark
 
-_MAX_SKEW_DEGREES = 4
-"""Each line of an OCR layer has its own slant."""
 _MAX_CLUSTER_CHARACTERS = 12
 _MAX_LIGATURE_CHARACTERS = 3
 _MARK_REACH_EM = 1.5
 _MARK_NEIGHBOURS = 4
+_ARABIC_LIGATURES = frozenset(
+    unicodedata.normalize("NFKC", chr(code)) for code in (*range(0xFC00, 0xFDFC), *range(0xFEF5, 0xFEFD))
+)
 
 
-@dataclass(eq=False, slots=True)
-class Cluster:
-    text: str
-    direction: int
-    """The direction of the line, in degrees counterclockwise from left-to-right."""
-    start: float
-    """Where the cluster begins along the line. In right-to-left text, too, this is its left edge."""
-    end: float
-    baseline: float
-    """The position across the line, which is lower for later lines."""
-    size: float
-    follows_gap: bool = False
-    is_artifact: bool = False
-    starts_cell: bool = False
-    """Whether a line of a table is on its left."""
+def spell_clusters(clusters: list[Cluster], actual_texts: list[ActualText | None]) -> list[Cluster]:
+    """Return the clusters as they are read. `actual_texts` has an entry for each text object."""
+    painted: list[Cluster] = []
+    for _, members in itertools.groupby(clusters, key=lambda cluster: cluster.owner):
+        owned = list(members)
+        for cluster in owned:
+            if not (cluster.text.isascii() and cluster.text.isprintable()):
+                cluster.text = flag_early_vowel(plain_characters(_ligature_text(cluster.text)))
+        # PDFium has reordered right-to-left glyphs.
+        if len(owned) > 1 and has_right_to_left("".join([cluster.text for cluster in owned])):
+            owned.sort(key=lambda cluster: cluster.start)
+        painted += owned
 
-    @property
-    def position(self) -> float:
-        """A point by which to order clusters."""
-        half_width = (self.end - self.start) / 2
-        if has_right_to_left(self.text):
-            return self.start + half_width  # Both letters of lam-alef may have the same origin.
-        return self.start + min(half_width, 0.15 * self.size)  # The ink may overhang the next cluster.
-
-
-def make_clusters(glyphs: list[Glyph]) -> list[Cluster]:
-    """Return the clusters of the visible glyphs, in the order of painting."""
-    clusters: list[Cluster] = []
-    for actual_text, members in itertools.groupby(glyphs, key=lambda glyph: glyph.owner.marks.actual_text):
+    spelt: list[Cluster] = []
+    for actual_text, members in itertools.groupby(painted, key=lambda cluster: actual_texts[cluster.owner]):
         span = list(members)
-        visible = [glyph for glyph in span if glyph.is_visible]
         text = None if actual_text is None else plain_characters(actual_text.text)
-        if text is not None and _describes(text, span, visible):
-            clusters.append(_merge(text, [_place(glyph) for glyph in visible]))
-        else:
-            for glyph in visible:
-                cluster = _place(glyph)
-                cluster.text = flag_early_vowel(cluster.text)
-                clusters.append(cluster)
-    return _attach_marks([cluster for cluster in clusters if cluster.text])
+        spelt += [_merge(text, span)] if text is not None and _describes(text, span) else span
+    return _attach_marks([cluster for cluster in spelt if cluster.text])
 
 
-def _describes(actual_text: str, span: list[Glyph], visible: list[Glyph]) -> bool:
-    """Return whether ActualText only spells what is seen. It may also keep what was replaced or covered."""
-    is_long = len(actual_text) > _MAX_CLUSTER_CHARACTERS
-    if not visible or 2 * len(visible) < len(span) or (is_long and len(visible) < len(span)):
-        return False
+def _ligature_text(text: str) -> str:
+    """Return the characters of one glyph in logical order."""
+    text = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+    if not has_right_to_left(text):
+        return text
+    # PDFium reverses the letters that a font's table lists, but not those that it takes from a presentation form.
+    letters = "".join(character for character in text if not is_mark(character))
+    marks = "".join(filter(is_mark, text))
+    is_in_order = letters in _ARABIC_LIGATURES and letters[::-1] not in _ARABIC_LIGATURES
+    return (letters if is_in_order else letters[::-1]) + marks
+
+
+def _describes(actual_text: str, span: list[Cluster]) -> bool:
+    """Return whether ActualText only spells what is seen. It may also keep what was replaced."""
     if len(actual_text) > _MAX_CLUSTER_CHARACTERS * len(span):
         return False
-    drawn = "".join(glyph.text for glyph in visible)
+    drawn = "".join(cluster.text for cluster in span)
     if UNKNOWN in drawn or (has_shaped_script(drawn) and has_shaped_script(actual_text)):
         return True
     drawn_letters = _letters(drawn)
     actual_letters = _letters(actual_text)
-    if all(glyph.is_blank for glyph in visible):
+    if not drawn.strip(" \xad\u200c\u200d\u2060"):
         return not actual_letters
     if max(len(drawn_letters), len(actual_letters)) <= _MAX_LIGATURE_CHARACTERS:
         return bool(actual_letters) or not drawn_letters
@@ -87,34 +73,6 @@ def _letters(text: str) -> list[str]:
     return sorted(filter(str.isalnum, unicodedata.normalize("NFKD", text).casefold()))
 
 
-def _place(glyph: Glyph) -> Cluster:
-    style = glyph.style
-    cell = glyph.cell
-    direction = style.angle
-    right_angle = round(direction / 90) * 90
-    if abs(direction - right_angle) <= _MAX_SKEW_DEGREES:
-        direction = right_angle % 360
-
-    if direction == 0:
-        origin, baseline, near, far = glyph.x, glyph.y, cell.left, cell.right
-    else:
-        cosine, sine = math.cos(math.radians(direction)), math.sin(math.radians(direction))
-        origin = glyph.x * cosine + glyph.y * sine
-        baseline = glyph.y * cosine - glyph.x * sine
-        centre = (cell.left + cell.right) / 2 * cosine + (cell.bottom + cell.top) / 2 * sine
-        half_length = (cell.width * abs(cosine) + cell.height * abs(sine)) / 2
-        if direction % 90:  # The upright box around a slanted glyph is larger than the glyph.
-            half_length = abs(centre - origin)
-        near, far = centre - half_length, centre + half_length
-
-    is_before_origin = style.is_mirrored or (len(glyph.text) == 1 and is_mark(glyph.text))
-    start = near if is_before_origin else origin
-    end = max(start, far)
-    return Cluster(
-        glyph.text, direction, start, end, baseline, style.size, glyph.follows_gap, glyph.owner.marks.is_artifact
-    )
-
-
 def _merge(text: str, parts: list[Cluster]) -> Cluster:
     """Return one cluster with the given text, where the first line of the parts is."""
     first_line = [part for part in parts if abs(part.baseline - parts[0].baseline) < parts[0].size] or parts
@@ -122,9 +80,7 @@ def _merge(text: str, parts: list[Cluster]) -> Cluster:
     widest = max(letters, key=lambda part: part.end - part.start)
     start = min(part.start for part in first_line)
     end = max(part.end for part in first_line)
-    return Cluster(
-        text, widest.direction, start, end, widest.baseline, widest.size, parts[0].follows_gap, widest.is_artifact
-    )
+    return replace(widest, text=text, start=start, end=end, follows_gap=parts[0].follows_gap)
 
 
 def _attach_marks(clusters: list[Cluster]) -> list[Cluster]:

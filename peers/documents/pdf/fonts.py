@@ -8,29 +8,30 @@ judged as a whole, and not each glyph by itself.
 # ruff: noqa: RUF001
 
 import re
-import statistics
 import string
 import unicodedata
-from collections import defaultdict
+
+import numpy as np
 
 from peers.documents.notation import is_symbol_font, symbol_character
-from peers.documents.pdf.glyphs import UNKNOWN, Font, Glyph
-from peers.documents.pdf.letter_shapes import confirms_letters, contradicts_letters
+from peers.documents.pdf.bulk import Integers, Mask
+from peers.documents.pdf.characters import Characters, Font, decode
+from peers.documents.pdf.objects import PageObjects
 from peers.documents.pdf.scripts import has_shaped_script
 
+UNKNOWN = "\ufffd"
+"""Stands for a glyph whose character the file does not give."""
 _MAX_UNKNOWN_SHARE = 0.3
 _MAX_CONTROL_SHARE = 0.08
 """Glyph 3 is the space in most fonts. Read as a control code, it is about every seventh character."""
 _MAX_PUNCTUATION_SHARE = 0.35
 _MIN_JUDGED_GLYPHS = 12
-_FIRST_CODES = frozenset("!\"#$%&'")
+_FIRST_CODES = '!"#$%&'
 """A subset font may number its glyphs from 33 in the order of their first use, so that these are all frequent."""
-_PLAUSIBLE_INK_EM = (0.1, 2.5)
-_TYPICAL_INK_EM = 0.6
 
-_MIN_KASHIDA_HEIGHT = 0.02
-_MAX_KASHIDA_HEIGHT = 0.16
-_NEVER_LOW_STROKES = frozenset(map(chr, range(0x20, 0x100))) - frozenset(".,_-\xad")
+_KASHIDA = 0x640
+_KASHIDA_HEIGHT_EM = (0.02, 0.16)
+_LOW_SIGNS = [*map(ord, ".,_-\xad")]
 _ARABIC = re.compile("[\u0620-\u06ff\ufb50-\ufdff\ufe70-\ufefc]")
 _LEGACY_FONTS = re.compile(
     r"kruti ?dev|devlys|chanakya|shusha|preeti|kantipur|sutonny|bamini|anmollipi|ml-tt|dv-tt|fm ?abhaya|limon",
@@ -58,14 +59,14 @@ _REPLACEMENTS = str.maketrans(
         **dict.fromkeys("\u061c\u200b\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069\ufeff", ""),
     }
 )
-_ADOBE_VARIANTS = {chr(0xF700 + ord(character)): character for character in string.digits + string.ascii_lowercase}
+_VARIANT = re.compile("[\uf700-\uf77a]")
+_ADOBE_VARIANTS = {0xF700 + ord(character): character for character in string.digits + string.ascii_lowercase}
 """Adobe's glyph list gives these private codes to old-style digits and small capitals."""
 _THAI_VARIANTS = dict(
-    zip(
-        map(chr, range(0xF700, 0xF71B)),
+    enumerate(
         "\u0e10\u0e34\u0e35\u0e36\u0e37\u0e48\u0e49\u0e4a\u0e4b\u0e4c\u0e48\u0e49\u0e4a\u0e4b\u0e4c\u0e0d"
         "\u0e31\u0e4d\u0e47\u0e48\u0e49\u0e4a\u0e4b\u0e4c\u0e38\u0e39\u0e3a",
-        strict=True,
+        0xF700,
     )
 )
 """Thai fonts for Windows give these private codes to the shifted forms of marks."""
@@ -85,101 +86,63 @@ def _decompose(form: re.Match[str]) -> str:
     return unicodedata.normalize("NFKC", form[0]).lstrip(" ")
 
 
-def identify_characters(glyphs: list[Glyph]) -> set[Font]:
-    """Correct the text and size of each glyph, and return the fonts whose text is meaningless."""
-    glyphs_by_font: dict[Font, list[Glyph]] = defaultdict(list)
-    for glyph in glyphs:
-        glyphs_by_font[glyph.style.font].append(glyph)
-
-    unreadable: set[Font] = set()
-    for font, members in glyphs_by_font.items():
+def identify_characters(characters: Characters, objects: PageObjects) -> Mask:
+    """Correct the code of each character, and return which are in a font whose text has a meaning."""
+    codes_N = characters.codes_N
+    raw_codes_N = codes_N.copy()
+    codes_N[characters.is_unmapped_N] = ord(UNKNOWN)
+    fonts_N = characters.fonts_T[characters.owners_N]
+    # A glyph with ActualText needs no character of its own.
+    is_judged_N = ~objects.has_actual_text_T[characters.owners_N]
+    is_readable_N = np.ones(len(codes_N), np.bool_)
+    for number, font in enumerate(characters.fonts):
+        members = np.flatnonzero(fonts_N == number)
         if is_symbol_font(font.name):
-            for glyph in members:
-                glyph.text = _symbol_text(font, glyph)
-        else:
-            _use_codes_as_characters(members)
-            _replace_private_variants(members)
-            _identify_kashidas(members)
-            # A glyph with ActualText needs no character of its own.
-            judged = [glyph for glyph in members if glyph.owner.marks.actual_text is None]
-            text = "".join(glyph.text for glyph in judged)
-            predates_unicode = _LEGACY_FONTS.search(font.name) and not has_shaped_script(text)
-            if predates_unicode or _is_meaningless(text) or contradicts_letters(judged):
-                unreadable.add(font)
-        for glyph in members:
-            glyph.text = plain_characters(glyph.text)
-        _correct_size(members)
-    return unreadable
+            symbols = zip(raw_codes_N[members].tolist(), characters.is_unmapped_N[members].tolist(), strict=True)
+            codes_N[members] = [ord(_symbol(font, *symbol)) for symbol in symbols]
+            continue
+        text = decode(codes_N[members])
+        if not text.isascii() and _VARIANT.search(text):
+            variants = _THAI_VARIANTS if _THAI_CONSONANT.search(text) else _ADOBE_VARIANTS
+            codes_N[members] = [*map(ord, text.translate(variants))]
+        if not text.isascii() and _ARABIC.search(text):
+            _identify_kashidas(characters, members)
+        judged = members[is_judged_N[members]]
+        text = decode(codes_N[judged]).replace(" ", "")
+        predates_unicode = _LEGACY_FONTS.search(font.name) and not has_shaped_script(text)
+        if predates_unicode or _is_meaningless(text):
+            is_readable_N[judged] = False
+    # Scraps between unreadable text are worth nothing either.
+    return is_readable_N & (4 * is_readable_N.sum() >= len(codes_N))
 
 
-def _use_codes_as_characters(glyphs: list[Glyph]) -> None:
-    """Read a font without a table as Unicode if its glyphs have the shapes of those letters, as in old TeX files."""
-    unmapped = [glyph for glyph in glyphs if glyph.raw_code]
-    if unmapped and confirms_letters({chr(glyph.raw_code): glyph for glyph in unmapped if glyph.raw_code < 0x7F}):
-        for glyph in unmapped:
-            if 0x20 <= glyph.raw_code < 0x7F or 0xC0 <= glyph.raw_code < 0xD800:
-                glyph.text = chr(glyph.raw_code)
-
-
-def _identify_kashidas(glyphs: list[Glyph]) -> None:
+def _identify_kashidas(characters: Characters, members: Integers) -> None:
     """Recognise the stroke on the baseline that stretches Arabic words, for which LibreOffice gives no character."""
+    inks = characters.read_inks(members) - characters.read_origins(members)
+    _, bottom, _, top = inks.T / characters.sizes_T[characters.owners_N[members]]
+    codes = characters.codes_N[members]
+    lowest, highest = _KASHIDA_HEIGHT_EM
     # PDFium may take the stroke for the Latin character that happens to have its code, such as a space or "&".
-    unknown = [
-        glyph
-        for glyph in glyphs
-        if glyph.text == UNKNOWN
-        or (glyph.text in _NEVER_LOW_STROKES and glyph.ink.height > _MIN_KASHIDA_HEIGHT * glyph.style.size)
-    ]
-    if unknown and any(_ARABIC.match(glyph.text) for glyph in glyphs):
-        for glyph in unknown:
-            reach = _MAX_KASHIDA_HEIGHT * glyph.style.size
-            if glyph.y - reach / 3 < glyph.ink.bottom and glyph.ink.top < glyph.y + reach:
-                glyph.text = "\u0640"
+    is_misread = (codes < 0x100) & ~np.isin(codes, _LOW_SIGNS) & (top - bottom > lowest)
+    is_low = (-highest / 3 < bottom) & (top < highest)
+    characters.codes_N[members[is_low & (is_misread | (codes == ord(UNKNOWN)))]] = _KASHIDA
 
 
-def _symbol_text(font: Font, glyph: Glyph) -> str:
+def _symbol(font: Font, code: int, is_unmapped: bool) -> str:
     """Return what a glyph of a font such as Symbol or Wingdings shows."""
-    if len(glyph.text) != 1:
-        return glyph.text
-    code = glyph.raw_code or ord(glyph.text)
     # These fonts have no Latin letters, so such a letter is a mere code. Other characters are already translated.
-    is_code = glyph.raw_code or 0xF000 <= code <= 0xF0FF or glyph.text in string.ascii_letters
-    if not is_code:
-        return glyph.text
-    return symbol_character(font.name, code) or UNKNOWN
-
-
-def _replace_private_variants(glyphs: list[Glyph]) -> None:
-    is_thai = _THAI_CONSONANT.search("".join(glyph.text for glyph in glyphs))
-    variants = _THAI_VARIANTS if is_thai else _ADOBE_VARIANTS
-    for glyph in glyphs:
-        glyph.text = variants.get(glyph.text, glyph.text)
+    is_code = is_unmapped or 0xF000 <= code <= 0xF0FF or chr(code) in string.ascii_letters
+    return (symbol_character(font.name, code) or UNKNOWN) if is_code else chr(code)
 
 
 def _is_meaningless(text: str) -> bool:
     """Return whether all that a page shows in one font is made of glyph numbers."""
-    text = text.replace(" ", "")
     if len(text) < _MIN_JUDGED_GLYPHS:
         return False  # Such as the bullets of a list. Each unknown character is still left out and counted.
-    if len(_NO_CHARACTER.findall(text)) > _MAX_UNKNOWN_SHARE * len(text):
-        return True
-    if len(_CONTROL.findall(text)) > _MAX_CONTROL_SHARE * len(text):
-        return True
-    punctuation = sum(character in string.punctuation for character in text)
-    return _FIRST_CODES.issubset(text.replace("\u2019", "'")) and punctuation > _MAX_PUNCTUATION_SHARE * len(text)
-
-
-def _correct_size(glyphs: list[Glyph]) -> None:
-    """Derive the size from the ink if it contradicts the nominal size, since a Type 3 font may use any scale."""
-    extents = [
-        max(glyph.ink.height / glyph.style.size, glyph.ink.width / glyph.style.em_width)
-        for glyph in glyphs
-        if glyph.style.size and glyph.style.angle == 0 and (glyph.text.isalnum() or glyph.text == UNKNOWN)
-    ]
-    extent = statistics.median(extents) if extents else 0.0
-    lowest, highest = _PLAUSIBLE_INK_EM
-    if not extent or lowest <= extent <= highest:
-        return
-    factor = extent / _TYPICAL_INK_EM
-    for glyph in glyphs:
-        glyph.style = glyph.style._replace(size=glyph.style.size * factor, em_width=glyph.style.em_width * factor)
+    if UNKNOWN in text or not text.isprintable():
+        has_many_controls = len(_CONTROL.findall(text)) > _MAX_CONTROL_SHARE * len(text)
+        if has_many_controls or len(_NO_CHARACTER.findall(text)) > _MAX_UNKNOWN_SHARE * len(text):
+            return True
+    if not all(code in text for code in _FIRST_CODES) or not ("'" in text or "\u2019" in text):
+        return False
+    return sum(map(text.count, string.punctuation)) > _MAX_PUNCTUATION_SHARE * len(text)

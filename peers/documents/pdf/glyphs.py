@@ -1,244 +1,148 @@
-"""Reads the glyphs of a page from PDFium, in the order of painting and with their positions.
+"""Gathers the characters of a page into *clusters*: pieces of text that keep their inner order.
 
-PDFium also forms lines and reorders right-to-left text, but it mixes up Arabic words and splits Indic ones. So only
-its characters and their boxes are used, and what it has reordered is put back.
+Most of a page is plain: simple letters that follow each other in one style. Such a stretch becomes one cluster with its
+spaces, so the later steps take their time for each line and not for each letter. Any other glyph is a cluster by
+itself. From here on, positions are relative to the direction of writing, so rotated text needs no special cases.
+
+Shapes: N characters, T text objects, P pairs of neighbouring characters that are not spaces.
 """
 
-import ctypes
-import math
-import unicodedata
-from collections import deque
-from collections.abc import Iterable
+import itertools
+import re
 from dataclasses import dataclass
-from typing import NamedTuple
 
-import pypdfium2 as pdfium
-import pypdfium2.raw as pdfium_c
+import numpy as np
 
-from peers.documents.limits import RefusedError
-from peers.documents.pdf.geometry import Box
-from peers.documents.pdf.objects import Handle, PageObject, PageObjects
+from peers.documents.pdf.bulk import Floats, Integers, Mask, has_neighbour
+from peers.documents.pdf.characters import SPACE, Characters, decode
+from peers.documents.pdf.fonts import UNKNOWN
+from peers.documents.pdf.geometry import find_overlaps, projected
+from peers.documents.pdf.objects import PageObjects
+from peers.documents.pdf.rules import VerticalRules
 from peers.documents.pdf.scripts import has_right_to_left, is_mark
 
-MAX_PAGE_CHARACTERS = 250_000
-UNKNOWN = "\ufffd"
-"""Stands for a glyph whose character the file does not give."""
-_LINE_END_HYPHEN = 2
-"""PDFium reports a hyphen at the end of a line by this code."""
-_BLANKS = frozenset(("", *" \xad\u200c\u200d\u202f\u2060\u3000", *map(chr, range(0x2000, 0x200B))))
-_COPY_DISTANCE = 6
-_MAX_FONT_NAME_BYTES = 256
-_ARABIC_LIGATURES = frozenset(
-    unicodedata.normalize("NFKC", chr(code)) for code in (*range(0xFC00, 0xFDFC), *range(0xFEF5, 0xFEFD))
+_SIMPLE = re.compile(
+    "[ -_a-~\xa1-\xa7\xa9-\xac\xae\xb0-\xb3\xb5-\xb7\xb9-\u02af\u0370-\u0482\u048a-\u058f\u1e00-\u1fff\u2010-\u2027"
+    "\u2030-\u205e\u20a0-\u20bf\u2100-\u257f\u3001-\u3029\u3041-\u3096\u30a0-\u30ff\u4e00-\u9fff\uac00-\ud7a3\uff01-\uff9f]+"
 )
+"""The characters that are neither accents nor shaped, and that are read from left to right."""
+_IS_SIMPLE = np.zeros(0x10000, np.bool_)
+for _match in _SIMPLE.finditer("".join(map(chr, range(0x10000)))):
+    _IS_SIMPLE[_match.start() : _match.end()] = True
+_FIRST_IDEOGRAPH = 0x2E80
+_MAX_KERNING_EM = 0.1
+_MIN_ADVANCE_EM = 0.1
+_SPACE_EM = (0.15, 0.9)
+_TOLERANCE = 0.05
 
 
 @dataclass(eq=False, slots=True)
-class Font:
-    name: str
-    is_embedded: bool
-
-
-class Style(NamedTuple):
-    """What the glyphs of one text object have in common."""
-
-    font: Font
-    size: float
-    """The height of the em square on the page, in points."""
-    em_width: float
-    angle: int
-    """The direction of the baseline, in degrees counterclockwise."""
-    is_mirrored: bool
-
-
-@dataclass(eq=False, slots=True)
-class Glyph:
+class Cluster:
     text: str
-    """One character, or several for a ligature."""
-    owner: PageObject
-    style: Style
-    x: float
-    y: float
-    ink: Box
-    cell: Box
-    """Covers the ink and the glyph's whole advance."""
+    direction: int
+    """The direction of the line, in degrees counterclockwise from left-to-right."""
+    start: float
+    """Where the cluster begins along the line. In right-to-left text, too, this is its left edge."""
+    end: float
+    baseline: float
+    """The position across the line, which is lower for later lines."""
+    size: float
     follows_gap: bool = False
-    """Whether PDFium takes the distance from the previous glyph for a space."""
-    raw_code: int = 0
-    """The code in the content stream, if the font has no character for it."""
-    is_visible: bool = True
+    is_artifact: bool = False
+    owner: int = 0
+    """The number of its first text object."""
+    starts_cell: bool = False
+    """Whether a line of a table is on its left."""
 
     @property
-    def is_blank(self) -> bool:
-        """Whether it is a space or a formatting character, which leaves no ink."""
-        return self.text in _BLANKS
+    def position(self) -> float:
+        """A point by which to order clusters."""
+        half_width = (self.end - self.start) / 2
+        if has_right_to_left(self.text):
+            return self.start + half_width  # Both letters of lam-alef may have the same origin.
+        return self.start + min(half_width, 0.15 * self.size)  # The ink may overhang the next cluster.
 
 
-def read_glyphs(page: pdfium.PdfPage, objects: PageObjects, unicode_fonts: set[str]) -> list[Glyph]:
-    """Return the glyphs of a page. In the fonts named by `unicode_fonts`, each code is its own character."""
-    for owner in objects.texts.values():
-        _widen_if_font_is_missing(owner)
-    text_page = page.get_textpage()
-    try:
-        glyphs_by_owner = _read_characters(text_page.raw, objects, unicode_fonts)
-    finally:
-        text_page.close()
+def gather_glyphs(characters: Characters, objects: PageObjects, is_free_T: Mask, rules: VerticalRules) -> list[Cluster]:
+    """Return the clusters in the order of painting. `is_free_T` marks the objects that no other text overlaps."""
+    owners_N, codes_N, cells_NE = characters.owners_N, characters.codes_N, characters.cells_NE
+    is_artifact_T = np.array([marks.is_artifact for marks in objects.marks_T])
+    start_N, end_N = projected(cells_NE, characters.directions_T[owners_N])
+    # The letters of a ligature have the same place.
+    is_joined_N = np.zeros(len(codes_N), np.bool_)
+    same = np.flatnonzero((start_N[1:] == start_N[:-1]) & (owners_N[1:] == owners_N[:-1])) + 1
+    is_joined_N[same] = (cells_NE[same] == cells_NE[same - 1]).all(axis=1) & (codes_N[same] != ord(UNKNOWN))
 
-    glyphs: list[Glyph] = []
-    recent_owners: deque[PageObject] = deque(maxlen=_COPY_DISTANCE)
-    for owner in objects.texts.values():
-        owned = glyphs_by_owner.get(owner)
-        if owned is not None:
-            glyphs += _in_painted_order(owned)
-            recent_owners.append(owner)
-        elif glyphs:
-            # PDFium omits the objects that have no ink, and those that repeat a recent one.
-            bounds = owner.bounds()
-            if bounds.area > 0:
-                _note_copy(owner, bounds, recent_owners)
-            else:
-                glyphs += _lone_space(owner, glyphs[-1].style)
-    return glyphs
+    is_simple_N = _IS_SIMPLE.take(codes_N, mode="clip")
+    gaps = np.zeros(0, np.int64)
+    if not has_right_to_left(decode(codes_N[~is_simple_N])):  # Otherwise the order is found letter by letter.
+        is_regular_T = (characters.directions_T % 90 == 0) & ~characters.is_mirrored_T & ~objects.has_actual_text_T
+        is_simple_N &= (is_free_T & is_regular_T)[owners_N]
+        gaps = _join_plain_text(characters, is_artifact_T, start_N, end_N, is_simple_N, is_joined_N, rules)
+    firsts = np.flatnonzero(~is_joined_N)
+    page_text = decode(np.insert(codes_N, gaps, SPACE))
+    offsets = [*(firsts + gaps.searchsorted(firsts)).tolist(), len(page_text)]
+    texts = [page_text[start:end] for start, end in itertools.pairwise(offsets)]
 
-
-def _widen_if_font_is_missing(owner: PageObject) -> None:
-    """Keep PDFium from omitting a glyph that has no ink only because this machine has no font for it."""
-    if pdfium_c.FPDFFont_GetIsEmbedded(pdfium_c.FPDFTextObj_GetFont(owner.handle)) or owner.bounds().width > 0:
-        return
-    # The bounds of outlined text include the stroke. A transformation makes PDFium compute them again.
-    mode = pdfium_c.FPDFTextObj_GetTextRenderMode(owner.handle)
-    pdfium_c.FPDFTextObj_SetTextRenderMode(owner.handle, pdfium_c.FPDF_TEXTRENDERMODE_STROKE)
-    pdfium_c.FPDFPageObj_SetStrokeWidth(owner.handle, 0.1)
-    pdfium_c.FPDFPageObj_Transform(owner.handle, 1, 0, 0, 1, 0, 0)
-    pdfium_c.FPDFTextObj_SetTextRenderMode(owner.handle, mode)
+    owners = owners_N[firsts]
+    directions = characters.directions_T[owners]
+    origins = characters.read_origins(firsts)
+    starts, baselines = projected(origins, directions)[0], projected(origins, directions + 90)[0]
+    # The upright box around a slanted glyph is larger than the glyph, but has the same centre.
+    ends = np.where(directions % 90, start_N[firsts] + end_N[firsts] - starts, np.maximum.reduceat(end_N, firsts))
+    is_before_origin = characters.is_mirrored_T[owners] | [len(text) == 1 and is_mark(text) for text in texts]
+    starts = np.where(is_before_origin, start_N[firsts], starts)
+    places = (directions, starts, np.maximum(starts, ends), baselines, characters.sizes_T[owners])
+    columns = (*places, characters.follows_gap_N[firsts], is_artifact_T[owners], owners)
+    return list(map(Cluster, texts, *(column.tolist() for column in columns)))
 
 
-def _read_characters(text_page: Handle, objects: PageObjects, unicode_fonts: set[str]) -> dict[PageObject, list[Glyph]]:
-    count = pdfium_c.FPDFText_CountChars(text_page)
-    if count > MAX_PAGE_CHARACTERS:
-        cause = f"one of its pages has more than {MAX_PAGE_CHARACTERS:,} characters"
-        raise RefusedError(f"{cause}: if you trust it, save its text as .txt")
+def _join_plain_text(
+    characters: Characters,
+    is_artifact_T: Mask,
+    start_N: Floats,
+    end_N: Floats,
+    is_simple_N: Mask,
+    is_joined_N: Mask,
+    rules: VerticalRules,
+) -> Integers:
+    """Mark the characters that continue the one before them, and return those of them that need a space in front.
 
-    glyphs_by_owner: dict[PageObject, list[Glyph]] = {}
-    styles = _StyleReader(text_page)
-    x, y, left, right, bottom, top = (ctypes.c_double() for _ in range(6))
-    cell = pdfium_c.FS_RECTF()
-    follows_gap = False
-    for index in range(count):
-        code = pdfium_c.FPDFText_GetUnicode(text_page, index)
-        if code <= ord(" ") and pdfium_c.FPDFText_IsGenerated(text_page, index):
-            follows_gap = code == ord(" ")
-            continue
-        owner = objects.texts.get(bytes(pdfium_c.FPDFText_GetTextObject(text_page, index)))
-        if owner is None:
-            continue
-        pdfium_c.FPDFText_GetCharOrigin(text_page, index, x, y)
-        pdfium_c.FPDFText_GetCharBox(text_page, index, left, right, bottom, top)
-        pdfium_c.FPDFText_GetLooseCharBox(text_page, index, cell)
-        ink = Box(left.value, bottom.value, right.value, top.value)
-        if not math.isfinite(sum(ink) + x.value + y.value + cell.left + cell.bottom + cell.right + cell.top):
-            continue
+    Only clear cases are joined. All others are left to `rows` and `spaces`, which see the whole line.
+    """
+    inked = np.flatnonzero(characters.codes_N != SPACE)
+    left_P, right_P = inked[:-1], inked[1:]
+    owners = characters.owners_N[inked]
+    sizes_P = characters.sizes_T[owners[1:]]
+    baselines_T = projected(characters.origins_TE, characters.directions_T + 90)[0]
+    # Each of these is the same throughout an object, so they are compared only where objects meet.
+    styles_T = np.stack([baselines_T, characters.sizes_T, characters.directions_T, is_artifact_T], axis=1)
+    meetings = np.flatnonzero(owners[1:] != owners[:-1])
+    is_alike_P = np.ones(len(left_P), np.bool_)
+    is_alike_P[meetings] = (abs(styles_T[owners[meetings]] - styles_T[owners[meetings + 1]]) < _TOLERANCE).all(axis=1)
 
-        is_unmapped = pdfium_c.FPDFText_HasUnicodeMapError(text_page, index)
-        if is_unmapped and styles.read(index, owner).font.name in unicode_fonts:
-            is_unmapped = False
-        if code == _LINE_END_HYPHEN and pdfium_c.FPDFText_IsHyphen(text_page, index):
-            character = "-"
-        elif is_unmapped or not 0 < code <= 0x10FFFF:
-            character = UNKNOWN
-        else:
-            character = chr(code)
+    # An accent needs its letter by itself, and so does a letter that is painted twice.
+    advances_P = (start_N[right_P] - start_N[left_P] > _MIN_ADVANCE_EM * sizes_P) | is_joined_N[right_P]
+    is_apart_P = ~is_simple_N[left_P] | ~is_simple_N[right_P] | (is_alike_P & ~advances_P)
+    is_alike_P &= ~(is_apart_P | has_neighbour(is_apart_P))
 
-        owned = glyphs_by_owner.setdefault(owner, [])
-        if owned and owned[-1].ink == ink and owned[-1].x == x.value and not is_unmapped:
-            owned[-1].text += character
-        else:
-            style = owned[-1].style if owned else styles.read(index, owner)
-            cell_box = Box(cell.left, cell.bottom, cell.right, cell.top)
-            raw_code = code if is_unmapped else 0
-            owned.append(Glyph(character, owner, style, x.value, y.value, ink, cell_box, follows_gap, raw_code))
-        follows_gap = False
-    return glyphs_by_owner
+    gaps_em_P = (start_N[right_P] - end_N[left_P]) / sizes_P
+    spaces_P = right_P - left_P - 1
+    follows_gap_P = characters.follows_gap_N[right_P]
+    is_tight_P = (spaces_P == 0) & ~follows_gap_P & (gaps_em_P < _MAX_KERNING_EM)
+    is_word_gap_P = is_alike_P & (_SPACE_EM[0] < gaps_em_P) & (gaps_em_P < _SPACE_EM[1])
+    # Single letters may be a word that is spaced out, but dots are the leaders of a table of contents.
+    is_word_gap_P &= has_neighbour(is_tight_P) | (characters.codes_N[left_P] == ord("."))
+    if len(rules.boxes):
+        pairs = np.flatnonzero(is_word_gap_P)
+        heights = baselines_T[owners[pairs]] + sizes_P[pairs] / 4
+        gaps = np.stack([end_N[left_P[pairs]], heights, start_N[right_P[pairs]], heights], axis=1)
+        is_word_gap_P[pairs[find_overlaps(gaps, rules.boxes)[0]]] = False
+    has_space_P = is_word_gap_P & (spaces_P == 1) & is_simple_N[right_P - 1]
+    # The gaps between ideographs are no spaces.
+    is_alphabetic_P = np.maximum(characters.codes_N[left_P], characters.codes_N[right_P]) < _FIRST_IDEOGRAPH
+    needs_space_P = is_word_gap_P & (spaces_P == 0) & follows_gap_P & is_alphabetic_P
 
-
-class _StyleReader:
-    def __init__(self, text_page: Handle) -> None:
-        self._text_page = text_page
-        self._matrix = pdfium_c.FS_MATRIX()
-        self._fonts: dict[bytes, Font] = {}
-        self._styles: dict[tuple[bytes, float, float, float, float, float], Style] = {}
-
-    def read(self, index: int, owner: PageObject) -> Style:
-        """Return the style of the character at this index."""
-        matrix = self._matrix
-        pdfium_c.FPDFText_GetMatrix(self._text_page, index, matrix)
-        font_size = pdfium_c.FPDFText_GetFontSize(self._text_page, index)
-        font = pdfium_c.FPDFTextObj_GetFont(owner.handle)
-        key = (bytes(font), font_size, matrix.a, matrix.b, matrix.c, matrix.d)
-        if key not in self._styles:
-            axes = (font_size * value for value in (matrix.a, matrix.b, matrix.c, matrix.d))
-            self._styles[key] = _make_style(self._font(font), *axes)
-        return self._styles[key]
-
-    def _font(self, handle: Handle) -> Font:
-        if bytes(handle) not in self._fonts:
-            name = ctypes.create_string_buffer(_MAX_FONT_NAME_BYTES)
-            pdfium_c.FPDFFont_GetBaseFontName(handle, name, _MAX_FONT_NAME_BYTES)
-            is_embedded = pdfium_c.FPDFFont_GetIsEmbedded(handle) == 1
-            self._fonts[bytes(handle)] = Font(name.value.decode("latin-1"), is_embedded)
-        return self._fonts[bytes(handle)]
-
-
-def _make_style(font: Font, a: float, b: float, c: float, d: float) -> Style:
-    """Return the style for an em square whose sides on the page are the vectors (a, b) and (c, d)."""
-    em_width = math.hypot(a, b)
-    signed_area = a * d - b * c
-    if not em_width or not math.isfinite(signed_area):
-        return Style(font, 0.0, 0.0, 0, is_mirrored=False)
-    # OCR programs mirror right-to-left words, so that their letters advance to the left.
-    is_mirrored = signed_area < 0 and a < 0
-    if is_mirrored:
-        a, b = -a, -b
-    angle = round(math.degrees(math.atan2(b, a))) % 360
-    return Style(font, abs(signed_area) / em_width, em_width, angle, is_mirrored)
-
-
-def _in_painted_order(glyphs: list[Glyph]) -> list[Glyph]:
-    """Undo what PDFium did to the right-to-left glyphs of one text object."""
-    for glyph in glyphs:
-        if len(glyph.text) > 1 or "\ud800" <= glyph.text <= "\udfff":
-            glyph.text = _ligature_text(glyph.text)
-    if len(glyphs) > 1 and has_right_to_left("".join(glyph.text for glyph in glyphs)):
-        angle = math.radians(glyphs[0].style.angle)
-        glyphs.sort(key=lambda glyph: glyph.x * math.cos(angle) + glyph.y * math.sin(angle))
-    return glyphs
-
-
-def _ligature_text(text: str) -> str:
-    """Return the characters of one glyph in logical order."""
-    text = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
-    if not has_right_to_left(text):
-        return text
-    # PDFium reverses the letters that a font's table lists, but not those that it takes from a presentation form.
-    letters = "".join(character for character in text if not is_mark(character))
-    marks = "".join(filter(is_mark, text))
-    is_in_order = letters in _ARABIC_LIGATURES and letters[::-1] not in _ARABIC_LIGATURES
-    return (letters if is_in_order else letters[::-1]) + marks
-
-
-def _note_copy(copy: PageObject, bounds: Box, recent_owners: Iterable[PageObject]) -> None:
-    for original in recent_owners:
-        original_bounds = original.bounds()
-        is_same_place = original_bounds.shared_area(bounds) > 0.5 * max(original_bounds.area, bounds.area)
-        if is_same_place and len(original.copies) < _COPY_DISTANCE:
-            original.copies += (copy,)
-            return
-
-
-def _lone_space(owner: PageObject, style: Style) -> list[Glyph]:
-    """Return the space that a text object without ink stands for."""
-    matrix = owner.matrix()
-    if not math.isfinite(matrix.e + matrix.f):
-        return []
-    point = Box(matrix.e, matrix.f, matrix.e, matrix.f)
-    return [Glyph(" ", owner, style, matrix.e, matrix.f, point, point)]
+    is_joined_N[right_P] |= (is_alike_P & is_tight_P) | has_space_P | needs_space_P
+    is_joined_N[right_P[has_space_P] - 1] = True
+    return right_P[needs_space_P]

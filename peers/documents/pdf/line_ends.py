@@ -4,23 +4,21 @@ A hyphen may belong to its word, and a Korean line may end within a word. These 
 end by how the document writes the same words elsewhere.
 """
 
-import itertools
 import re
-from collections import Counter
+from collections.abc import Iterable, Iterator
 
-from peers.documents.pdf import remarks
 from peers.documents.pdf.lines import Line
 from peers.documents.pdf.scripts import has_right_to_left, is_chinese_or_japanese, is_hangul, is_mark, is_unspaced
-from peers.documents.remarks import Remark
 
-# Noncharacters, which the text of a page never has.
-_OPEN_HYPHEN = "\ufdd1"
-_OPEN_SPACE = "\ufdd2"
-_KOREAN_SPACE = "\ufdd3"
+# Control codes, which the text of a page never has.
+_OPEN_HYPHEN = "\x01"
+_OPEN_SPACE = "\x02"
+_KOREAN_SPACE = "\x03"
 _SOFT_HYPHEN = "\xad"
 _HYPHENS = "-\u2010"
 _LETTER = r"(?:[^\W\d_]|[\u0300-\u036f\u0900-\u0963\u0981-\u0dff])"
-_WORD = re.compile(rf"{_LETTER}+(?:[-{_OPEN_HYPHEN}{_OPEN_SPACE}]{_LETTER}+)*")
+_FIRST_WORD = re.compile(rf"^{_LETTER}+(?:-{_LETTER}+)*")
+_JOINED_WORD = re.compile(rf"{_LETTER}+(?:[-{_OPEN_HYPHEN}{_OPEN_SPACE}]{_LETTER}+)*")
 _OPEN_JOINT = re.compile(f"([{_OPEN_HYPHEN}{_OPEN_SPACE}])")
 _CONJUNCTION = re.compile(r"(?:and|or|und|oder|bzw|sowie|och|eller|og)\b")
 """These follow the hyphen of a shortened compound, as in "pre- and post-war"."""
@@ -28,6 +26,8 @@ _HYPHENATED_PREFIXES = frozenset(("self", "well", "non", "half", "cross", "e"))
 _KOREAN_ENDINGS = tuple("은는이가을를의에다고도로와과며서한된할게및")
 """Particles and verb endings, after which a word is usually complete."""
 _MIN_COMPOUND_PART = 3
+_MAX_WORD_CHARACTERS = 80
+_PASSAGE_CHARACTERS = 2**16
 
 
 def ends_in_hyphen(text: str) -> bool:
@@ -57,40 +57,49 @@ def continued(line: Line, following: Line) -> str:
     return text if is_attached else text + " "
 
 
-def settle_line_ends(text: str, counts: Counter[Remark]) -> str:
-    """Decide the line ends that `continued` left open in a document."""
+def settle_line_ends(lines: Iterable[str]) -> str:
+    """Return the text of a document, after deciding the line ends that `continued` left open."""
+    passages = list(_gather(lines))
+    korean_spaces = sum(passage.count(_KOREAN_SPACE) for passage in passages)
     # Word processors keep the space at the end of a line, so in their files a line without one ends within a word.
-    keeps_spaces = 5 * text.count(_KOREAN_SPACE) > text.count(_OPEN_SPACE)
-    if keeps_spaces:
-        text = text.replace(_OPEN_SPACE, "")
-    text = text.replace(_SOFT_HYPHEN, "").replace(_KOREAN_SPACE, " ")
-    if not _OPEN_JOINT.search(text):
-        return text
-    known = _find_related_words(text)
+    keeps_spaces = 5 * korean_spaces > sum(passage.count(_OPEN_SPACE) for passage in passages)
+    for index, passage in enumerate(passages):
+        passage = passage.replace(_OPEN_SPACE, "") if keeps_spaces else passage
+        passages[index] = passage.replace(_SOFT_HYPHEN, "").replace(_KOREAN_SPACE, " ")
+    divided = [index for index, passage in enumerate(passages) if _OPEN_HYPHEN in passage or _OPEN_SPACE in passage]
+    known = _find_words(passages) if divided else set[str]()
 
-    def settle(word: re.Match[str]) -> str:
-        if not _OPEN_JOINT.search(word[0]):
-            return word[0]
-        parts = _OPEN_JOINT.split(word[0])
-        for index in range(1, len(parts), 2):
-            left, right = parts[index - 1].casefold(), parts[index + 1].casefold()
-            if parts[index] == _OPEN_HYPHEN:
-                parts[index] = "-" if _keeps_hyphen(left, right, known) else ""
+    for index in divided:
+        parts = _OPEN_JOINT.split(passages[index])
+        for joint in range(1, len(parts), 2):
+            left = "".join(_FIRST_WORD.findall(parts[joint - 1][:-_MAX_WORD_CHARACTERS:-1]))[::-1].casefold()
+            right = "".join(_FIRST_WORD.findall(parts[joint + 1][:_MAX_WORD_CHARACTERS])).casefold()
+            if parts[joint] == _OPEN_HYPHEN:
+                parts[joint] = "-" if _keeps_hyphen(left, right, known) else ""
             else:
-                parts[index] = _korean_joint(left, right, known, counts)
-        return "".join(parts)
+                parts[joint] = _korean_joint(left, right, known)
+        passages[index] = "".join(parts)
+    return "".join(passages)
 
-    return _WORD.sub(settle, text).replace(_OPEN_HYPHEN, "").replace(_OPEN_SPACE, " ")
+
+def _gather(lines: Iterable[str]) -> Iterator[str]:
+    """Join lines to passages that end between words. A whole book would be copied in each step."""
+    passage = ""
+    for line in lines:
+        passage += line
+        if len(passage) > _PASSAGE_CHARACTERS and line.endswith((" ", "\n")):
+            yield passage
+            passage = ""
+    yield passage
 
 
-def _find_related_words(text: str) -> set[str]:
-    """Return the words of a document that are a half of a divided word, or both halves with or without a hyphen."""
-    wanted: set[str] = set()
-    for word in _WORD.finditer(text):
-        halves = _OPEN_JOINT.split(word[0].casefold())[::2]
-        for left, right in itertools.pairwise(halves):
-            wanted.update((left, right, left + right, f"{left}-{right}"))
-    return {spelling for word in _WORD.finditer(text) if (spelling := word[0].casefold()) in wanted}
+def _find_words(passages: list[str]) -> set[str]:
+    """Return the words of a document. The halves of a divided word do not count."""
+    tokens: set[str] = set()
+    for passage in passages:
+        tokens.update(passage.split())
+    words = {token.casefold() for token in tokens if token.isalpha()}
+    return words.union(_JOINED_WORD.findall(" ".join(token for token in tokens if not token.isalpha()).casefold()))
 
 
 def _keeps_hyphen(left: str, right: str, known: set[str]) -> bool:
@@ -103,12 +112,11 @@ def _keeps_hyphen(left: str, right: str, known: set[str]) -> bool:
     return left in known and right in known and min(len(left), len(right)) >= _MIN_COMPOUND_PART
 
 
-def _korean_joint(left: str, right: str, known: set[str], counts: Counter[Remark]) -> str:
+def _korean_joint(left: str, right: str, known: set[str]) -> str:
     if left + right in known:
         return ""
     if left in known and right in known:
         return " "
-    counts[remarks.GUESSED_SPACES] += 1
     if right in _KOREAN_ENDINGS:
         return ""
     return " " if left in known or right in known or left.endswith(_KOREAN_ENDINGS) else ""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from peers.documents.notation import with_plain_fractions
 from peers.documents.pdf import bidi
-from peers.documents.pdf.clusters import Cluster
+from peers.documents.pdf.glyphs import Cluster
 from peers.documents.pdf.rows import Row
 from peers.documents.pdf.scripts import has_right_to_left, has_shaped_script
 from peers.documents.pdf.spaces import with_spaces
@@ -24,7 +24,6 @@ _KASHIDA = re.compile("(?<=[\u0620-\u063f\u0641-\u065f\u066e-\u06d3])\u0640{1,99
 """The stroke that stretches an Arabic word to justify a line."""
 _USED_SOFT_HYPHEN = re.compile("(?:\xad[-\u2010\xad]|[-\u2010]\xad)$")
 _UNUSED_SOFT_HYPHEN = re.compile("\xad(?!$)")
-_REPEATED_SPACES = re.compile(" {2,}")
 
 
 @dataclass(eq=False, slots=True)
@@ -42,7 +41,6 @@ class Line:
     """Whether the file has a space after the last word."""
     is_artifact: bool = False
     is_overtyped: bool = False
-    """Whether other letters are painted over its letters."""
 
     @property
     def width(self) -> float:
@@ -50,7 +48,7 @@ class Line:
 
 
 def make_lines(rows: list[Row]) -> list[Line]:
-    if not any(has_right_to_left(row.text) for row in rows):
+    if not has_right_to_left("".join([cluster.text for row in rows for cluster in row.clusters])):
         return [_make_line(row, context_reads_from_right=False) for row in rows]
 
     # The direction belongs to the paragraph, so a line with many Latin letters is judged with its neighbours.
@@ -73,13 +71,15 @@ def _is_near(row: Row, other: Row, rows_apart: int) -> bool:
 
 
 def _make_line(row: Row, context_reads_from_right: bool) -> Line:
-    clusters = _without_copies(sorted(row.clusters, key=lambda cluster: cluster.position))
-    clusters = _combine_accents(clusters)
+    clusters = row.clusters
     inked = [cluster for cluster in clusters if not cluster.text.isspace()]
-    size, baseline = main_size_and_baseline(inked)
-    pieces = with_spaces(mark_scripts(clusters))
+    if len(inked) > 1:
+        clusters = _combine_accents(_without_copies(sorted(clusters, key=lambda cluster: cluster.position)))
+        inked = [cluster for cluster in clusters if not cluster.text.isspace()]
+    size, baseline = main_size_and_baseline(inked) if len(inked) > 1 else (inked[0].size, inked[0].baseline)
+    pieces = with_spaces(mark_scripts(clusters)) if len(inked) > 1 else [inked[0].text]
 
-    has_both_directions = has_right_to_left(row.text)
+    has_both_directions = has_right_to_left("".join(pieces))
     reads_from_right = False
     if has_both_directions or context_reads_from_right:
         reads_from_right = bidi.reads_from_right(pieces, context_reads_from_right)
@@ -88,33 +88,33 @@ def _make_line(row: Row, context_reads_from_right: bool) -> Line:
     elif has_both_directions:
         pieces = bidi.order_from_left(pieces)
 
-    text = _REPEATED_SPACES.sub(" ", _KASHIDA.sub("", "".join(pieces))).strip()
-    # Browsers paint a soft hyphen as nothing, and add a hyphen where they divide the word at it.
-    text = _UNUSED_SOFT_HYPHEN.sub("", _USED_SOFT_HYPHEN.sub("\xad", text))
+    text = "".join(pieces).strip()
+    text = _KASHIDA.sub("", text) if has_both_directions else text
+    if "\xad" in text:
+        # Browsers paint a soft hyphen as nothing, and add a hyphen where they divide the word at it.
+        text = _UNUSED_SOFT_HYPHEN.sub("", _USED_SOFT_HYPHEN.sub("\xad", text))
     last = clusters[0] if reads_from_right else clusters[-1]
-    end = max(cluster.end for cluster in inked)
     return Line(
         with_plain_fractions(text),
         row.direction,
         inked[0].start,
-        end,
+        max([cluster.end for cluster in inked]),
         baseline,
-        size,
+        round(size, 1),
         reads_from_right=reads_from_right,
         ends_with_space=last.text.isspace(),
         is_artifact=all(cluster.is_artifact for cluster in inked),
-        is_overtyped=_is_overtyped(inked),
+        is_overtyped=sum(itertools.starmap(_are_overtyped, itertools.pairwise(inked))) >= _MIN_OVERTYPED_LETTERS,
     )
 
 
-def _is_overtyped(clusters: list[Cluster]) -> bool:
-    overlaps = 0
-    for left, right in itertools.pairwise(clusters):
-        if right.start < (left.start + left.end) / 2 and left.size == right.size:
-            is_same_height = abs(left.baseline - right.baseline) < 0.3 * left.size
-            letters = left.text + right.text
-            overlaps += is_same_height and letters.isalnum() and not has_shaped_script(letters)
-    return overlaps >= _MIN_OVERTYPED_LETTERS
+def _are_overtyped(left: Cluster, right: Cluster) -> bool:
+    if right.start >= (left.start + left.end) / 2 or left.size != right.size:
+        return False
+    letters = left.text + right.text
+    return (
+        abs(left.baseline - right.baseline) < 0.3 * left.size and letters.isalnum() and not has_shaped_script(letters)
+    )
 
 
 def _without_copies(clusters: list[Cluster]) -> list[Cluster]:

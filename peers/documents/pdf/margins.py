@@ -1,7 +1,9 @@
 """Removes running heads, page numbers and watermarks, which would interrupt the sentences that continue overleaf."""
 
+import itertools
 import math
 import re
+import statistics
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -16,6 +18,7 @@ _OUTER_MARGIN_SHARE = 0.1
 _MAX_MARGIN_ROWS = 4
 _MAX_MARGIN_LINES = 12
 _MAX_CHARACTERS = 300
+_MIN_PITCHES = 8
 _NUMBER = re.compile(r"\d{1,9}")
 _ROMAN = r"(?=[ivxl])l?x{0,3}(?:ix|iv|v?i{0,3})"
 _PAGE_NUMBER = re.compile(
@@ -57,29 +60,42 @@ def without_margins(pages: Iterable[Page]) -> Iterator[list[Line]]:
 
 def body_size(lines: Iterable[Line]) -> float:
     """Return the font size that most characters have."""
-    characters: Counter[float] = Counter()
-    for line in lines:
-        characters[line.size] += len(line.text)
-    return max(characters, key=lambda size: characters[size], default=0.0)
+    return _most_common([(line.size, len(line.text)) for line in lines])
+
+
+def _most_common(weighted_values: list[tuple[float, int]]) -> float:
+    weights: dict[float, int] = {}
+    for value, weight in weighted_values:
+        weights[value] = weights.get(value, 0) + weight
+    return max(weights, key=lambda value: weights[value], default=0.0)
 
 
 def _find_margin_lines(page: Page) -> list[Line]:
-    characters: Counter[int] = Counter()
-    for line in page.lines:
-        characters[line.direction] += len(line.text)
-    main_direction = max(characters, key=lambda direction: characters[direction], default=0)
+    main_direction = _most_common([(line.direction, len(line.text)) for line in page.lines])
     crosswise = [line for line in page.lines if line.direction != main_direction]
-    from_top = sorted(
-        (line for line in page.lines if line.direction == main_direction), key=lambda line: -line.baseline
-    )
+    from_top = [line for line in page.lines if line.direction == main_direction]
+    from_top.sort(key=lambda line: -line.baseline)
 
-    head = _detached(from_top, [line for line in from_top if page.height_share(line) > 1 - _MARGIN_SHARE])
-    foot = _detached(from_top[::-1], [line for line in from_top[::-1] if page.height_share(line) < _MARGIN_SHARE])
-    lines = head + foot + (crosswise if len(crosswise) <= _MAX_MARGIN_LINES else [])
-    return [line for line in lines if len(line.text) <= _MAX_CHARACTERS]
+    # Double spacing alone sets no line apart.
+    pitches = [above.baseline - below.baseline for above, below in itertools.pairwise(from_top)]
+    pitches = [pitch for pitch in pitches if pitch > 1]
+    usual_pitch = statistics.median_low(pitches) if len(pitches) >= _MIN_PITCHES else 0.0
+    at_top = itertools.takewhile(lambda line: page.height_share(line) > 1 - _MARGIN_SHARE, from_top)
+    at_bottom = itertools.takewhile(lambda line: page.height_share(line) < _MARGIN_SHARE, reversed(from_top))
+    lines = _detached(from_top, list(at_top), usual_pitch) + _detached(from_top[::-1], list(at_bottom), usual_pitch)
+    lines += crosswise if len(crosswise) <= _MAX_MARGIN_LINES else []
+    return [line for line in lines if len(line.text) <= _MAX_CHARACTERS and not _is_in_column_of_numbers(line, page)]
 
 
-def _detached(from_edge: list[Line], in_margin: list[Line]) -> list[Line]:
+def _is_in_column_of_numbers(line: Line, page: Page) -> bool:
+    """Return whether a number has another right above or below it, as in a table, which a page number has not."""
+    if not line.text.isdigit():
+        return False
+    aligned = [each for each in page.lines if each.text.isdigit() and each.start < line.end and line.start < each.end]
+    return len(aligned) > 2 and any(0 < abs(other.baseline - line.baseline) < 2.7 * line.size for other in aligned)
+
+
+def _detached(from_edge: list[Line], in_margin: list[Line], usual_pitch: float) -> list[Line]:
     """Return the outermost lines, up to the last gap in the margin that is wider than the spacing of lines."""
     count = 0
     rows = 0
@@ -92,13 +108,18 @@ def _detached(from_edge: list[Line], in_margin: list[Line]) -> list[Line]:
         if rows > _MAX_MARGIN_ROWS:
             break
         differs_in_size = line.size < 0.95 * inner.size
-        if gap_em > 1.6 or (gap_em > 0.5 and (differs_in_size or _PAGE_NUMBER.fullmatch(line.text))):
+        is_apart = gap_em > 1.6 and abs(line.baseline - inner.baseline) > 1.1 * usual_pitch
+        if is_apart or (gap_em > 0.5 and (differs_in_size or _PAGE_NUMBER.fullmatch(line.text))):
             count = index + 1
     return in_margin[:count]
 
 
 def _body(page: Page, window: deque[Page]) -> list[Line]:
-    others = [other for other in window if other is not page]
+    if not page.in_margins:
+        return page.lines
+    # A second copy of a page tells nothing about its margins.
+    texts = [line.text for line in page.lines]
+    others = [other for other in window if [line.text for line in other.lines] != texts]
     largest_size = 1.15 * body_size(line for near in window for line in near.lines)
     removed = {line for line in page.in_margins if _is_furniture(line, page, others, largest_size)}
     # A running head that changes with the section shares its row with the page number.

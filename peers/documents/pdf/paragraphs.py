@@ -62,9 +62,10 @@ def _place_lines(blocks: list[Block]) -> list[_PlacedLine]:
     usual_pitches = _usual_pitches(blocks)
     placed: list[_PlacedLine] = []
     for block in blocks:
+        is_uniform = len({line.size for line in block.lines}) == 1
         for index, line in enumerate(block.lines):
             nearby = block.lines[max(index - _NEARBY_LINES, 0) : index + _NEARBY_LINES + 1]
-            column = [other for other in nearby if _is_same_size(line, other)]
+            column = nearby if is_uniform else [other for other in nearby if _is_same_size(line, other)]
             following = block.lines[index + 1] if index + 1 < len(block.lines) else None
             spacing = None
             is_indented = False
@@ -93,12 +94,12 @@ def _is_same_size(line: Line, other: Line) -> bool:
 
 
 def _is_full(line: Line, column: list[Line], following: Line | None) -> bool:
-    start = min(other.start for other in column)
-    end = max(other.end for other in column)
+    start = min([other.start for other in column])
+    end = max([other.end for other in column])
     measure = end - start
     # The longest of a few short lines, as in an address, says nothing about the width of the column.
-    long_lines = sum(other.width > 0.8 * measure for other in column)
-    if measure < _MIN_MEASURE_EM * line.size or (long_lines < 2 and measure < _WIDE_MEASURE_EM * line.size):
+    is_narrow = measure < _WIDE_MEASURE_EM * line.size
+    if measure < _MIN_MEASURE_EM * line.size or (is_narrow and sum(each.width > 0.8 * measure for each in column) < 2):
         return False
     room = line.start - start if line.reads_from_right else end - line.end
     if following is None:

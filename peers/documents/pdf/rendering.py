@@ -1,132 +1,85 @@
-"""Renders a page, and samples its pixels inside boxes.
+"""Renders chosen objects in a part of a page, and samples the pixels inside boxes.
 
-Shapes: N boxes, R rows, C columns, K colour channels, E the four edges of a box.
+Shapes: N boxes, S samples of each, K colour channels, E the four edges of a box.
 """
 
-import itertools
 import math
-from collections.abc import Iterable, Sequence
 
 import numpy as np
 import pypdfium2 as pdfium
 import pypdfium2.raw as pdfium_c
 from numpy.typing import NDArray
 
-from peers.documents.pdf.geometry import Box
-from peers.documents.pdf.glyphs import Glyph
-from peers.documents.pdf.objects import PageObject
+from peers.documents.pdf.bulk import Floats, Integers, call_each
+from peers.documents.pdf.objects import PageObjects
 
 SAMPLES = 12
-"""The number of rows and of columns at which a box is sampled, however large it is."""
-BATCH_BOXES = 1024
-"""The number of boxes to sample at once, which bounds the memory for the samples."""
-_PIXELS_PER_POINT = 2.0
+_STEPS = (np.arange(SAMPLES) + 0.5) / SAMPLES
+GRID = np.stack(np.meshgrid(_STEPS, _STEPS), axis=-1).reshape(-1, 2)
+"""Points all over a box, row by row, as shares of its width and height."""
+CLEAR_DIFFERENCE = 64
+_MARGIN_PIXELS = 4
 _MAX_PIXELS = 8_000_000
 _MAX_SIDE_PIXELS = 16_000
-_WHITE = 0xFFFFFFFF
-_TRANSPARENT = 0
-_STEPS = (np.arange(SAMPLES) + 0.5) / SAMPLES
+_FLAGS = pdfium_c.FPDF_REVERSE_BYTE_ORDER | pdfium_c.FPDF_RENDER_NO_SMOOTHIMAGE
 
 Image = NDArray[np.uint32]
 """Rows of pixels, each of which packs the bytes of red, green, blue and opacity."""
+Colours = NDArray[np.int16]
 
 
 class Renderer:
-    """Draws one page, without its rotation, as a viewer does: with annotations, and only the layers that are on."""
+    """Draws the part of a page that holds some boxes as a viewer does, with only the layers that are on."""
 
-    def __init__(self, page: pdfium.PdfPage) -> None:
+    def __init__(self, page: pdfium.PdfPage, objects: PageObjects, boxes_NE: Floats, pixels_per_point: float) -> None:
         self._page = page
-        self.bounds = Box(*page.get_bbox())
-        """The part of the page that is not cropped."""
-        width = max(self.bounds.width, 1.0)
-        height = max(self.bounds.height, 1.0)
-        self.scale = min(
-            _PIXELS_PER_POINT, math.sqrt(_MAX_PIXELS / (width * height)), _MAX_SIDE_PIXELS / max(width, height)
-        )
-        self._columns = math.ceil(width * self.scale)
-        self._rows = math.ceil(height * self.scale)
-        self._to_pixels = np.array([self._columns / width, -self._rows / height] * 2)
+        self._objects = objects
+        left, bottom, right, top = page.get_bbox()
+        width, height = max(right - left, 1.0), max(top - bottom, 1.0)
+        scale = min(pixels_per_point, math.sqrt(_MAX_PIXELS / (width * height)), _MAX_SIDE_PIXELS / max(width, height))
+        self._page_size = (math.ceil(width * scale), math.ceil(height * scale))
+        self._to_pixels = np.array([self._page_size[0] / width, -self._page_size[1] / height])
+        self._page_corner = np.array([left, top])
+        corners = ((boxes_NE.reshape(-1, 2) - self._page_corner) * self._to_pixels).clip(0, self._page_size)
+        self._offset = corners.min(axis=0).astype(np.intp) - _MARGIN_PIXELS
+        self._columns, self._rows = (corners.max(axis=0).astype(np.intp) + _MARGIN_PIXELS - self._offset).tolist()
 
-    def render(self) -> Image:
-        return self._render_on(_WHITE, pdfium_c.FPDFBitmap_BGRx, pdfium_c.FPDF_ANNOT)
+    def render(self, indices: Integers) -> Image:
+        """Draw these objects on paper, and the annotations over them."""
+        return self._render_on(indices, 0xFFFFFFFF, pdfium_c.FPDFBitmap_BGRx, _FLAGS | pdfium_c.FPDF_ANNOT)
 
-    def render_transparent(self) -> Image:
-        """Draw the page without paper and annotations, so that the opacity shows ink of any colour."""
-        return self._render_on(_TRANSPARENT, pdfium_c.FPDFBitmap_BGRA, 0)
+    def render_alone(self, indices: Integers) -> Image:
+        """Draw these objects without paper and annotations, so that the opacity shows ink of any colour."""
+        return self._render_on(indices, 0, pdfium_c.FPDFBitmap_BGRA, _FLAGS)
 
-    def _render_on(self, paper: int, pixel_format: int, flags: int) -> Image:
+    def _render_on(self, indices: Integers, paper: int, pixel_format: int, flags: int) -> Image:
+        addresses = self._objects.addresses_N
+        is_shown = np.bincount(indices, minlength=len(addresses)) > 0
+        call_each(pdfium_c.FPDFPageObj_SetIsActive, addresses.tolist(), is_shown.tolist())
         image = np.full((self._rows, self._columns), paper, np.uint32)
         bitmap = pdfium_c.FPDFBitmap_CreateEx(
             self._columns, self._rows, pixel_format, image.ctypes.data, image.strides[0]
         )
-        flags |= pdfium_c.FPDF_REVERSE_BYTE_ORDER
-        pdfium_c.FPDF_RenderPageBitmap(bitmap, self._page.raw, 0, 0, self._columns, self._rows, 0, flags)
+        left, top = (-self._offset).tolist()
+        pdfium_c.FPDF_RenderPageBitmap(bitmap, self._page.raw, left, top, *self._page_size, 0, flags)
         pdfium_c.FPDFBitmap_Destroy(bitmap)
         return image
 
-    def new_mask(self) -> NDArray[np.uint8]:
-        """Return a zero for each pixel."""
-        return np.zeros((self._rows, self._columns), np.uint8)
-
-    def pixel_edges(self, boxes: Sequence[Box]) -> NDArray[np.float64]:
-        """Return the left, top, right and bottom edge of each box, in pixels from the top left of the page."""
-        corner = np.array([self.bounds.left, self.bounds.top] * 2)
-        edges_NE = np.array([(box.left, box.top, box.right, box.bottom) for box in boxes]).reshape(-1, 4)
-        return (edges_NE - corner) * self._to_pixels
-
-    def pixel_areas(self, boxes: Sequence[Box]) -> list[tuple[slice, slice]]:
-        """Return the rows and columns of each box, as far as it is on the page."""
-        limits = (self._columns, self._rows) * 2
-        edges_NE = self.pixel_edges(boxes).clip(0, limits).round().astype(np.intp)
-        return [(slice(top, bottom), slice(left, right)) for left, top, right, bottom in edges_NE.tolist()]
-
-    def glyphs_in(self, boxes: list[Box], glyphs: list[Glyph]) -> set[Glyph]:
-        """Return the glyphs whose centre is in one of the boxes."""
-        if not boxes or not glyphs:
-            return set()
-        mask = self.new_mask()
-        for area in self.pixel_areas(boxes):
-            mask[area] = 1
-        edges = self.pixel_edges([glyph.ink for glyph in glyphs])
-        centres = (edges[:, :2] + edges[:, 2:]) / 2
-        columns, rows = centres.clip(0, (mask.shape[1] - 1, mask.shape[0] - 1)).astype(int).T
-        return set(itertools.compress(glyphs, mask[rows, columns].tolist()))
-
-    def sample(self, image: Image, edges_NE: NDArray[np.float64]) -> NDArray[np.int16]:
-        """Return the colours on a grid in each box, with shape NRCK. Beyond the page they are white."""
-        return self._sample_bytes(image, edges_NE, _WHITE)[..., :3].astype(np.int16)
-
-    def sample_opacity(self, image: Image, edges_NE: NDArray[np.float64]) -> NDArray[np.int16]:
-        """Return the opacity of a transparent rendering on the same grid, with shape NRC."""
-        return self._sample_bytes(image, edges_NE, _TRANSPARENT)[..., 3].astype(np.int16)
-
-    def _sample_bytes(self, image: Image, edges_NE: NDArray[np.float64], beyond_page: int) -> NDArray[np.uint8]:
-        left_N, top_N, right_N, bottom_N = edges_NE.T
-        columns_NC = np.floor(left_N[:, None] + (right_N - left_N)[:, None] * _STEPS)
-        rows_NR = np.floor(top_N[:, None] + (bottom_N - top_N)[:, None] * _STEPS)
-        nearest_columns_NC = columns_NC.clip(0, self._columns - 1).astype(np.intp)
-        nearest_rows_NR = rows_NR.clip(0, self._rows - 1).astype(np.intp)
-        pixels_NRC = image.take(nearest_rows_NR[:, :, None] * self._columns + nearest_columns_NC[:, None, :])
-        is_outside_NRC = (rows_NR != nearest_rows_NR)[:, :, None] | (columns_NC != nearest_columns_NC)[:, None, :]
-        pixels_NRC[is_outside_NRC] = beyond_page
-        return pixels_NRC.view(np.uint8).reshape(-1, SAMPLES, SAMPLES, 4)
+    def locate(self, boxes_NE: Floats, points_S2: Floats) -> Integers:
+        """Return the pixel of each point in each box, for `sample`."""
+        corners_N22 = (boxes_NE.reshape(-1, 2, 2) - self._page_corner) * self._to_pixels - self._offset
+        left, bottom, right, top = corners_N22.reshape(-1, 4).T[..., None]
+        columns_NS = (left + (right - left) * points_S2[:, 0]).astype(np.int64).clip(0, self._columns - 1)
+        rows_NS = (bottom + (top - bottom) * points_S2[:, 1]).astype(np.int64).clip(0, self._rows - 1)
+        return rows_NS * self._columns + columns_NS
 
 
-def colour_difference(first_NRCK: NDArray[np.int16], second_NRCK: NDArray[np.int16]) -> NDArray[np.int16]:
-    """Return the largest difference in any channel, with shape NRC."""
-    red_NRC, green_NRC, blue_NRC = np.moveaxis(np.abs(first_NRCK - second_NRCK), -1, 0)
-    return np.maximum(np.maximum(red_NRC, green_NRC), blue_NRC)
+def sample(image: Image, pixels_NS: Integers) -> Colours:
+    """Return red, green, blue and opacity of each pixel."""
+    return image.take(pixels_NS)[..., None].view(np.uint8).astype(np.int16)
 
 
-def show(objects: Iterable[PageObject]) -> None:
-    for item in objects:
-        pdfium_c.FPDFPageObj_SetIsActive(item.handle, True)
-        if item.copies:
-            show(item.copies)
-
-
-def hide(objects: Iterable[PageObject]) -> None:
-    for item in objects:
-        pdfium_c.FPDFPageObj_SetIsActive(item.handle, False)
-        if item.copies:
-            hide(item.copies)
+def colour_difference(first: Colours, second: Colours) -> Colours:
+    """Return the largest difference in red, green or blue."""
+    differences = np.abs(first - second)
+    return np.maximum(np.maximum(differences[..., 0], differences[..., 1]), differences[..., 2])

@@ -6,11 +6,13 @@ two columns line by line.
 
 import bisect
 import itertools
+import math
 import re
 from collections import defaultdict
 from dataclasses import dataclass
 
-from peers.documents.pdf.clusters import Cluster
+from peers.documents.pdf.glyphs import Cluster
+from peers.documents.pdf.line_numbers import without_line_numbers
 from peers.documents.pdf.rules import VerticalRules
 from peers.documents.pdf.scripts import HAN, KANA_AND_BOPOMOFO, is_chinese_or_japanese
 
@@ -42,11 +44,13 @@ class Row:
     end: float
     baseline: float
     size: float
+    is_blank: bool
+    """Whether it has only spaces. Otherwise those at its ends are outside `start` and `end`, since they do not show."""
 
     @property
     def text(self) -> str:
         """The text in the order of painting."""
-        return "".join(cluster.text for cluster in self.clusters)
+        return "".join([cluster.text for cluster in self.clusters])
 
     def is_level_with(self, other: "Row | Cluster") -> bool:
         """Return whether both are on one line, where the smaller may be a superscript or a subscript."""
@@ -63,20 +67,27 @@ class Row:
         return max(other.start - self.end, self.start - other.end) / max(self.size, other.size)
 
     def extend(self, clusters: list[Cluster], extent: "Row | Cluster") -> None:
-        is_larger = extent.size > 1.1 * self.size and 4 * len(clusters) >= len(self.clusters)
-        if is_larger or (len(self.clusters) == 1 and self.text.isspace()):
+        is_blank = extent.is_blank if isinstance(extent, Row) else extent.text.isspace()
+        is_larger = extent.size > 1.1 * self.size and 4 * len(extent.text) >= len(self.text)
+        if self.is_blank or (is_larger and not is_blank):
             self.size = extent.size
             self.baseline = extent.baseline
+        if self.is_blank:
+            self.start, self.end, self.is_blank = extent.start, extent.end, is_blank
+        elif not is_blank:
+            self.start = min(self.start, extent.start)
+            self.end = max(self.end, extent.end)
         self.clusters += clusters
-        self.start = min(self.start, extent.start)
-        self.end = max(self.end, extent.end)
 
 
 def make_rows(clusters: list[Cluster], rules: VerticalRules) -> list[Row]:
     """Return the rows of a page in the order of painting."""
     _lift_drop_caps(clusters)
-    runs = _without_ruby(_split_into_runs(clusters, rules))
-    rows = [row for row in _join_adjacent(runs, rules) if not row.text.isspace()]
+    runs = _split_into_runs(clusters, rules)
+    remaining = list(itertools.chain.from_iterable(without_line_numbers([run.clusters for run in runs])))
+    if remaining != clusters:
+        runs = _split_into_runs(remaining, rules)
+    rows = [row for row in _join_adjacent(_without_ruby(runs), rules) if not row.is_blank]
     rows = _join_cells(rows, rules)
     return _fill_holes(rows, rules)
 
@@ -84,7 +95,7 @@ def make_rows(clusters: list[Cluster], rules: VerticalRules) -> list[Row]:
 def _lift_drop_caps(clusters: list[Cluster]) -> None:
     """Move an initial that spans several lines into the first of them."""
     for initial, following in itertools.pairwise(clusters):
-        if initial.size < 1.8 * following.size or not initial.text.isalpha():
+        if initial.size < 1.8 * following.size or len(initial.text) > 1 or not initial.text.isalpha():
             continue
         is_lower = 0.8 * following.size < following.baseline - initial.baseline < initial.size
         if is_lower and abs(following.start - initial.end) < following.size:
@@ -98,13 +109,19 @@ def _split_into_runs(clusters: list[Cluster], rules: VerticalRules) -> list[Row]
     """Return the sequences of clusters that are painted one after the other, and side by side."""
     runs: list[Row] = []
     for cluster in clusters:
-        if runs and _is_within(runs[-1], cluster, _WORD_GAP_EM, rules):
+        if runs and _is_within(runs[-1], cluster, _word_gap_em(runs[-1], cluster), rules):
             runs[-1].extend([cluster], cluster)
         else:
-            runs.append(
-                Row([cluster], len(runs), cluster.direction, cluster.start, cluster.end, cluster.baseline, cluster.size)
-            )
+            place = (cluster.direction, cluster.start, cluster.end, cluster.baseline, cluster.size)
+            runs.append(Row([cluster], len(runs), *place, is_blank=cluster.text.isspace()))
     return runs
+
+
+def _word_gap_em(run: Row, cluster: Cluster) -> float:
+    """Return how far a cluster may be from a run and still continue it. Spaces may fill a gap of any width."""
+    last = run.clusters[-1]
+    is_filled = last.text.isspace() and abs(cluster.start - last.end) < _MIN_CELL_GAP_EM * cluster.size
+    return math.inf if is_filled else _WORD_GAP_EM
 
 
 def _without_ruby(runs: list[Row]) -> list[Row]:
@@ -135,16 +152,17 @@ def _join_adjacent(runs: list[Row], rules: VerticalRules) -> list[Row]:
     rows: list[Row] = []
     open_rows: dict[tuple[int, int], list[Row]] = defaultdict(list)
     band_height = 2 * max(sorted(run.size for run in runs)[len(runs) // 2], 1.0) if runs else 1.0
+    pairs = itertools.pairwise(_split_into_lines(runs))
+    in_columns = {run for above, below in pairs if _are_stacked(above, below) for run in above + below}
     for run in sorted(runs, key=lambda run: run.start):
         band = round(run.baseline / band_height)
-        candidates = [
-            row for near in (band - 1, band, band + 1) for row in open_rows[run.direction, near][-_NEARBY_ROWS:]
-        ]
-        touching = [row for row in candidates if _is_within(row, run, _insert_gap_em(row, run), rules)]
+        nearby = [row for near in (band - 1, band, band + 1) for row in open_rows[run.direction, near][-_NEARBY_ROWS:]]
+        close = [row for row in nearby if run.start - row.end < max(row.size, run.size) and row.is_level_with(run)]
+        touching = [row for row in close if _is_within(row, run, _insert_gap_em(row, run, in_columns), rules)]
         if touching:
             row = min(touching, key=lambda row: abs(row.baseline - run.baseline))
             # A word that was painted late must not take its line along.
-            if len(run.clusters) > len(row.clusters):
+            if len(run.text) > len(row.text):
                 row.index = run.index
             row.extend(run.clusters, run)
         else:
@@ -153,10 +171,28 @@ def _join_adjacent(runs: list[Row], rules: VerticalRules) -> list[Row]:
     return sorted(rows, key=lambda row: row.index)
 
 
-def _insert_gap_em(row: Row, run: Row) -> float:
+def _split_into_lines(rows: list[Row]) -> list[list[Row]]:
+    """Return the sequences of rows that are painted in turn on one line."""
+    lines: list[list[Row]] = []
+    for row in rows:
+        if lines and lines[-1][-1].is_level_with(row) and lines[-1][-1].gap_to(row) > -0.2:
+            lines[-1].append(row)
+        else:
+            lines.append([row])
+    return lines
+
+
+def _are_stacked(above: list[Row], below: list[Row]) -> bool:
+    """Return whether two lines are neighbours in a column, of which one may be short."""
+    is_long = max(above[-1].end - above[0].start, below[-1].end - below[0].start) >= _MIN_COLUMN_EM * above[0].size
+    is_under = below[0].start < above[-1].end and above[0].start < below[-1].end
+    return is_long and is_under and 0.8 < (above[0].baseline - below[0].baseline) / above[0].size < 2.5
+
+
+def _insert_gap_em(row: Row, run: Row, in_columns: set[Row]) -> float:
     """Return how close runs that are painted apart must be to be joined. Two long ones may be columns."""
     is_short = min(row.end - row.start, run.end - run.start) < _MIN_COLUMN_EM * run.size
-    return _WORD_GAP_EM if is_short else _TOUCHING_GAP_EM
+    return _WORD_GAP_EM if is_short and not in_columns.issuperset((row, run)) else _TOUCHING_GAP_EM
 
 
 def _is_within(row: Row, other: Row | Cluster, max_gap_em: float, rules: VerticalRules) -> bool:
@@ -175,15 +211,8 @@ def _is_ruled_off(row: Row, other: Row | Cluster, rules: VerticalRules) -> bool:
 
 def _join_cells(rows: list[Row], rules: VerticalRules) -> list[Row]:
     """Join the rows that are painted in turn on one line, as the cells of a table are, unless they form columns."""
-    lines: list[list[Row]] = []
-    for row in rows:
-        if lines and lines[-1][-1].is_level_with(row) and lines[-1][-1].gap_to(row) > -0.2:
-            lines[-1].append(row)
-        else:
-            lines.append([row])
-
     joined: list[Row] = []
-    for _, members in itertools.groupby(lines, key=len):
+    for _, members in itertools.groupby(_split_into_lines(rows), key=len):
         section = list(members)
         columns = [list(column) for column in zip(*section, strict=True)]
         if len(columns) > 1 and all(map(_is_running_text, columns)):

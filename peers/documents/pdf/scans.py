@@ -4,161 +4,107 @@ A word of such a layer is kept if the page shows something like print in its pla
 black or white box, whether that is part of the picture or was drawn over it later. Only another run of OCR could tell
 whether the print says the same as the layer, so every page with such a layer is counted.
 
-Shapes: N glyphs, S samples of one glyph.
+Shapes: G glyphs, S samples of each, E the four edges of a box.
 """
 
-import math
-from typing import NamedTuple
+import ctypes
 
 import numpy as np
-from numpy.typing import NDArray
+import pypdfium2 as pdfium
+import pypdfium2.raw as pdfium_c
 
-from peers.documents.pdf import remarks
-from peers.documents.pdf.geometry import Box
-from peers.documents.pdf.glyphs import Glyph
-from peers.documents.pdf.objects import PageObject, PageObjects
-from peers.documents.pdf.rendering import BATCH_BOXES, Image, Renderer
-from peers.documents.pdf.words import split_words
-from peers.documents.remarks import Remark
+from peers.documents.pdf.bulk import Floats, Integers, untyped
+from peers.documents.pdf.characters import Characters, decode
+from peers.documents.pdf.geometry import areas, centres, cropped, projected
+from peers.documents.pdf.objects import PageObjects
+from peers.documents.pdf.rendering import GRID, Image, Renderer, sample
+from peers.documents.pdf.scripts import is_unspaced
 
-_MIN_SCAN_SHARE = 0.5
-_MAX_PATCH_SHARE = 0.25
 _MAX_STAMP_GLYPHS = 80
 """A scanner or an archive may add this much text to a scan, which still needs OCR."""
-_MAIN_TEXT_RATIO = 2
+_MIN_SCAN_SHARE = 0.5
+_MAX_PATCH_SHARE = 0.25
 _MIN_PRINT_CONTRAST = 40
 _BLACK = 40
 _PAPER_TOLERANCE = 24
 _MIN_PAPER_SHARE = 0.5
 _MIN_COVERED_SHARE = 0.9
-_OVERVIEW_STEP = 8
+_OVERVIEW_SAMPLES = 2003
+_MAX_NAME_BYTES = 32
 
 
-class OcrLayer(NamedTuple):
-    printed: list[Glyph]
-    """The glyphs of words that the picture shows."""
-    on_blank_paper: list[Glyph]
-    """The glyphs of words that nothing covers, but that the picture does not show either."""
-
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether the picture shows most of the layer's words."""
-        return bool(self.printed) and len(self.printed) >= len(self.on_blank_paper)
+def is_pictured(page: pdfium.PdfPage, objects: PageObjects) -> bool:
+    """Return whether pictures fill much of a page."""
+    page_box = np.array([page.get_bbox()])
+    pictured_area = areas(cropped(objects.bounds_NE[objects.pictures], page_box)).sum()
+    return bool(pictured_area > _MIN_SCAN_SHARE * areas(page_box)[0])
 
 
-def find_ocr_layer(
-    renderer: Renderer, background: Image, objects: PageObjects, unseen: list[Glyph], seen_count: int
-) -> tuple[list[Glyph], set[Remark]]:
-    """Return those of the unseen glyphs that transcribe a scan, and the remarks on that scan."""
-    pictures = [picture.bounds() for picture in objects.pictures]
-    pictured_area = sum(picture.shared_area(renderer.bounds) for picture in pictures)
-    fills_page = pictured_area >= _MIN_SCAN_SHARE * renderer.bounds.area
-    is_scan = fills_page and _looks_like_paper(background)
-
-    on_picture = renderer.glyphs_in(pictures, unseen)
-    if not on_picture:
-        lacks_ocr = is_scan and seen_count <= _MAX_STAMP_GLYPHS
-        return [], {remarks.NO_TEXT} if lacks_ocr else set()
-
-    scan = max(objects.pictures, key=lambda picture: picture.bounds().area)
-    on_picture -= renderer.glyphs_in(_patches(objects, scan), unseen)
-    candidates = [glyph for glyph in unseen if glyph in on_picture]
-    transparent_owners = set(filter(_is_transparent, {glyph.owner for glyph in candidates}))
-    transparent = [glyph for glyph in candidates if glyph.owner in transparent_owners]
-
-    if not transparent:
-        # Some programs paint the recognised text, and then the scan over it. But a picture of a page may also have
-        # been laid over text to replace it, so the owner is told.
-        if is_scan and len(candidates) > seen_count:
-            layer = _match_with_picture(renderer, background, candidates)
-            if layer.is_confirmed:
-                return layer.printed, {remarks.MAYBE_HIDDEN}
-        return [], set()
-
-    is_main_text = len(transparent) > _MAIN_TEXT_RATIO * seen_count
-    if not is_scan and not is_main_text:
-        return [], set()
-    layer = _match_with_picture(renderer, background, transparent)
-    if layer.is_confirmed:
-        return layer.printed, {remarks.OCR_LAYER if _looks_like_paper(background) else remarks.MAYBE_HIDDEN}
-    if not is_main_text or not fills_page:
-        return [], set()
-    # The print may be too faint to detect, or the layer out of register. Then a white box shows only as a shape.
-    boxes = [shape.bounds() for shape in objects.shapes if shape.index > scan.index and shape.is_solid_shape()]
-    covered = renderer.glyphs_in(boxes, layer.on_blank_paper)
-    return layer.printed + [glyph for glyph in layer.on_blank_paper if glyph not in covered], {remarks.MAYBE_HIDDEN}
+def lacks_ocr(page: pdfium.PdfPage, objects: PageObjects, seen_count: int) -> bool:
+    """Return whether a page is a scan with no more text than a stamp."""
+    if seen_count > _MAX_STAMP_GLYPHS or not is_pictured(page, objects):
+        return False
+    renderer = Renderer(page, objects, np.array([page.get_bbox()]), pixels_per_point=0.25)
+    return measure_paper(renderer.render(objects.pictures))[1]
 
 
-def _patches(objects: PageObjects, scan: PageObject) -> list[Box]:
-    """Return where small pictures are pasted on a scan. Black-and-white ones are its own print, stored apart."""
-    scan_bounds = scan.bounds()
-    later = [picture for picture in objects.pictures if picture.index > scan.index and not picture.is_bilevel_picture()]
-    boxes = [picture.bounds() for picture in later]
-    return [box for box in boxes if scan_bounds.holds_centre_of(box) and box.area < _MAX_PATCH_SHARE * scan_bounds.area]
+def measure_paper(image: Image) -> tuple[float, bool]:
+    """Return the usual brightness, and whether most of the image has that light colour, unlike a photograph."""
+    overview = _brightness(image, np.linspace(0, image.size - 1, _OVERVIEW_SAMPLES).astype(np.int64))
+    paper = float(np.median(overview))
+    return paper, bool(paper >= 128 and np.mean(np.abs(overview - paper) <= _PAPER_TOLERANCE) >= _MIN_PAPER_SHARE)
 
 
-def _is_transparent(owner: PageObject) -> bool:
-    *_, opacity = owner.fill_colour()
-    return opacity == 0 or owner.is_unpainted_text()
+def find_patches(objects: PageObjects) -> Floats:
+    """Return where small pictures are pasted on the largest. Black-and-white ones are its own print, stored apart."""
+    picture_areas = areas(objects.bounds_NE[objects.pictures])
+    is_later = np.arange(len(picture_areas)) > picture_areas.argmax()
+    small = objects.pictures[is_later & (picture_areas < _MAX_PATCH_SHARE * picture_areas.max())]
+    return objects.bounds_NE[[picture for picture in small if not _is_bilevel(int(objects.addresses_N[picture]))]]
 
 
-def _looks_like_paper(background: Image) -> bool:
-    """Return whether most of a page has one light colour, which sets a scanned text apart from a photograph."""
-    brightness = _overview(background)
-    paper = np.median(brightness)
-    return bool(paper >= 128 and np.mean(np.abs(brightness - paper) <= _PAPER_TOLERANCE) >= _MIN_PAPER_SHARE)
+def _is_bilevel(address: int) -> bool:
+    """Return whether a picture is compressed as only black-and-white ones can be."""
+    name = ctypes.create_string_buffer(_MAX_NAME_BYTES)
+    last_filter = untyped(pdfium_c.FPDFImageObj_GetImageFilterCount)(address) - 1
+    untyped(pdfium_c.FPDFImageObj_GetImageFilter)(address, last_filter, name, _MAX_NAME_BYTES)
+    return name.value in (b"CCITTFaxDecode", b"JBIG2Decode")
 
 
-def _match_with_picture(renderer: Renderer, background: Image, glyphs: list[Glyph]) -> OcrLayer:
-    """Sort the words of an OCR layer by what the page shows in their place. Covered words are omitted."""
-    paper = float(np.median(_overview(background)))
-    covered: set[Glyph] = set()
-    blank: set[Glyph] = set()
-    for start in range(0, len(glyphs), BATCH_BOXES):
-        batch = glyphs[start : start + BATCH_BOXES]
-        colours = renderer.sample(background, renderer.pixel_edges([_core_box(glyph) for glyph in batch]))
-        brightness_NS = colours.mean(axis=-1).reshape(len(batch), -1)
-        usual_N = np.median(brightness_NS, axis=1)
-        usual_share_N = np.mean(np.abs(brightness_NS - usual_N[:, None]) <= _PAPER_TOLERANCE, axis=1)
-        is_flat_N = np.ptp(brightness_NS, axis=1) < _MIN_PRINT_CONTRAST
-        is_paper_N = np.abs(usual_N - paper) <= _PAPER_TOLERANCE
-        is_dark_N = (usual_N < max(paper / 3, _BLACK)) & (usual_share_N >= _MIN_COVERED_SHARE)
-        covered.update(batch[index] for index in np.flatnonzero(is_dark_N | (is_flat_N & ~is_paper_N)))
-        blank.update(batch[index] for index in np.flatnonzero(is_flat_N & is_paper_N))
-
-    layer = OcrLayer([], [])
-    for word in split_words(glyphs):
-        # OCR knows where a word is, but not where each of its letters is.
-        letters = [glyph for glyph in word if glyph.text.isalnum()] or word
-        covered_letters = sum(glyph in covered for glyph in letters)
-        blank_letters = sum(glyph in blank for glyph in letters)
-        if 3 * covered_letters >= len(letters):
-            continue
-        is_punctuation = not letters[0].text.isalnum()  # It may lie wholly above or below the sampled box.
-        if 2 * (blank_letters + covered_letters) > len(letters) and not is_punctuation:
-            layer.on_blank_paper.extend(word)
-        else:
-            layer.printed.extend(word)
-    return layer
+def _brightness(image: Image, pixels: Integers) -> Floats:
+    return sample(image, pixels)[..., :3].sum(axis=-1) / 3
 
 
-def _overview(image: Image) -> NDArray[np.float64]:
-    """Return the brightness of pixels from all over the page."""
-    pixels = np.ascontiguousarray(image[::_OVERVIEW_STEP, ::_OVERVIEW_STEP])
-    return pixels.view(np.uint8).reshape(-1, 4)[:, :3].mean(axis=1)
+def find_printed(renderer: Renderer, image: Image, characters: Characters, glyphs_G: Integers) -> Integers:
+    """Return the glyphs of the words that the picture shows, or none if more of them are on blank paper."""
+    paper, _ = measure_paper(image)
+    brightness_GS = _brightness(image, renderer.locate(_core_boxes(characters, glyphs_G), GRID))
+    usual_G = np.median(brightness_GS, axis=1)
+    usual_share_G = np.mean(np.abs(brightness_GS - usual_G[:, None]) <= _PAPER_TOLERANCE, axis=1)
+    is_flat_G = np.ptp(brightness_GS, axis=1) < _MIN_PRINT_CONTRAST
+    is_paper_G = np.abs(usual_G - paper) <= _PAPER_TOLERANCE
+    is_dark_G = (usual_G < max(paper / 3, _BLACK)) & (usual_share_G >= _MIN_COVERED_SHARE)
+
+    # OCR knows where a word is, but not where each of its letters is. In a script without spaces, a pair is a word.
+    text = decode(characters.codes_N[glyphs_G])
+    starts_word_G = np.where([*map(is_unspaced, text)], glyphs_G % 2 == 0, characters.follows_gap_N[glyphs_G])
+    is_apart = np.diff(glyphs_G, prepend=-2, append=glyphs_G[-1] + 2) > 1
+    words_G = np.cumsum(is_apart[:-1] | (starts_word_G & ~is_apart[1:]))
+    is_covered = 3 * np.bincount(words_G, is_dark_G | (is_flat_G & ~is_paper_G)) >= np.bincount(words_G)
+    # Punctuation may lie wholly above or below the sampled box.
+    is_letter_G = np.array([character.isalnum() for character in text])
+    is_blank = 2 * np.bincount(words_G, is_letter_G & (is_flat_G | is_dark_G)) > np.bincount(words_G, is_letter_G)
+    is_printed_G = (~is_covered & ~is_blank)[words_G]
+    return glyphs_G[is_printed_G & (is_printed_G.sum() >= (~is_covered & is_blank)[words_G].sum())]
 
 
-def _core_box(glyph: Glyph) -> Box:
-    """Return the area around a glyph in which even small letters have ink, and which any box over it covers."""
-    size = glyph.style.size
-    angle = math.radians(glyph.style.angle)
-    cosine, sine = math.cos(angle), math.sin(angle)
-    centre_x = (glyph.cell.left + glyph.cell.right) / 2
-    centre_y = (glyph.cell.bottom + glyph.cell.top) / 2
-    along = (centre_x - glyph.x) * cosine + (centre_y - glyph.y) * sine
-    above = 0.3 * size
-    x = glyph.x + along * cosine - above * sine
-    y = glyph.y + along * sine + above * cosine
-    half_width = size * (0.35 * abs(cosine) + 0.22 * abs(sine))
-    half_height = size * (0.35 * abs(sine) + 0.22 * abs(cosine))
-    return Box(x - half_width, y - half_height, x + half_width, y + half_height)
+def _core_boxes(characters: Characters, glyphs_G: Integers) -> Floats:
+    """Return the area around each glyph in which even small letters have ink, and which any box over it covers."""
+    sizes_G1 = characters.sizes_T[characters.owners_N[glyphs_G], None]
+    upwards_G = characters.directions_T[characters.owners_N[glyphs_G]] + 90
+    up_G2 = np.stack([np.cos(np.radians(upwards_G)), np.sin(np.radians(upwards_G))], axis=1)
+    centres_GE = centres(characters.cells_NE[glyphs_G])
+    heights_G1 = projected(centres_GE - characters.read_origins(glyphs_G), upwards_G)[0, :, None]
+    middles_G2 = centres_GE[:, :2] + up_G2 * (0.3 * sizes_G1 - heights_G1)
+    reaches_G2 = sizes_G1 * (0.35 - 0.13 * np.abs(up_G2))
+    return np.hstack([middles_G2 - reaches_G2, middles_G2 + reaches_G2])

@@ -31,7 +31,7 @@ def is_unspaced(character: str) -> bool:
 
 
 def has_right_to_left(text: str) -> bool:
-    return _RIGHT_TO_LEFT.search(text) is not None
+    return not text.isascii() and _RIGHT_TO_LEFT.search(text) is not None
 
 
 def has_shaped_script(text: str) -> bool:

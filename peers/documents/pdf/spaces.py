@@ -3,7 +3,7 @@
 import itertools
 import statistics
 
-from peers.documents.pdf.clusters import Cluster
+from peers.documents.pdf.glyphs import Cluster
 from peers.documents.pdf.scripts import has_right_to_left, has_shaped_script, is_chinese_or_japanese, is_unspaced
 
 _SPACE_EM = 0.15
@@ -34,11 +34,12 @@ def with_spaces(clusters: list[Cluster]) -> list[str]:
             # Programs also use a space without width, to stand for characters that have no glyph.
             has_space = space is not None and cluster.start - space.start > 0.05 * size
             has_space = has_space and not _is_stray(space, previous, gap)
+            is_stretch = is_stretched and gap < _MAX_STRETCH_EM and "\u0620" <= cluster.text[0] <= "\u06ff"
             if gap > _CELL_GAP_EM or cluster.starts_cell:
                 pieces.append("\t")
             elif space is not None and has_space:
                 pieces.append(space.text[0])
-            elif _is_word_gap(previous, cluster, gap - tracking) and not (is_stretched and _is_stretch(cluster, gap)):
+            elif _is_word_gap(previous, cluster, gap - tracking) and not is_stretch:
                 pieces.append(" ")
         end = cluster.end if previous is None else max(end, cluster.end)
         pieces.append(cluster.text)
@@ -59,11 +60,12 @@ def _is_stray(space: Cluster | None, previous: Cluster, gap_em: float) -> bool:
 def _is_word_gap(left: Cluster, right: Cluster, gap_em: float) -> bool:
     if gap_em < 0.03:
         return False
-    if is_chinese_or_japanese(left.text) and is_chinese_or_japanese(right.text):
+    before = left.text[-1]
+    if is_chinese_or_japanese(before) and is_chinese_or_japanese(right.text):
         return gap_em > _IDEOGRAPH_SPACE_EM
-    if is_unspaced(left.text) or is_unspaced(right.text):
+    if is_unspaced(before) or is_unspaced(right.text):
         # Word processors put up to a quarter of an em between ideographs and Latin letters.
-        is_ideograph = is_chinese_or_japanese(left.text) or is_chinese_or_japanese(right.text)
+        is_ideograph = is_chinese_or_japanese(before) or is_chinese_or_japanese(right.text)
         return gap_em > (0.4 if is_ideograph else 0.2)
     # PDFium knows the advance of each glyph, so it also finds the space that an italic "f" overhangs.
     return gap_em > _SPACE_EM or (right.follows_gap and not has_shaped_script(left.text + right.text))
@@ -71,19 +73,14 @@ def _is_word_gap(left: Cluster, right: Cluster, gap_em: float) -> bool:
 
 def _has_stretched_words(clusters: list[Cluster]) -> bool:
     """Return whether a line has spaces of its own for most gaps, so that the other gaps are inside words."""
-    spaces = sum(cluster.text.isspace() for cluster in clusters)
-    if not spaces or not any(has_right_to_left(cluster.text) for cluster in clusters):
+    if _KASHIDA not in [cluster.text for cluster in clusters]:
         return False
+    spaces = sum(cluster.text.isspace() for cluster in clusters)
     bare_gaps = sum(
         right.start - left.end > _SPACE_EM * right.size and not left.text.isspace() and not right.text.isspace()
         for left, right in itertools.pairwise(clusters)
     )
-    return spaces > bare_gaps and any(cluster.text == _KASHIDA for cluster in clusters)
-
-
-def _is_stretch(cluster: Cluster, gap_em: float) -> bool:
-    """Return whether a gap may be one that justification leaves inside an Arabic word."""
-    return gap_em < _MAX_STRETCH_EM and "\u0620" <= cluster.text[0] <= "\u06ff"
+    return spaces > bare_gaps
 
 
 def _tracking(clusters: list[Cluster]) -> float:
@@ -93,7 +90,8 @@ def _tracking(clusters: list[Cluster]) -> float:
         for left, right in itertools.pairwise(clusters)
         if left.text.isalpha() and right.text.isalpha()
     ]
-    if len(gaps) < 4:
+    # Letters that are joined in one cluster have no gaps.
+    if len(gaps) < max(4, sum(len(cluster.text) - 1 for cluster in clusters if cluster.text.isascii())):
         return 0.0
     usual = statistics.median_low(gaps)
     # Single letters with ordinary spaces, as in "a b c d e", have no wider gaps and no spaces of their own.

@@ -1,11 +1,10 @@
 """Recognises superscripts, subscripts and small fractions, so that "10" with a raised "6" does not become "106"."""
 
 import statistics
-from collections import Counter
 from collections.abc import Iterator
 
 from peers.documents.notation import fraction, subscript, superscript
-from peers.documents.pdf.clusters import Cluster
+from peers.documents.pdf.glyphs import Cluster
 from peers.documents.pdf.scripts import has_right_to_left
 from peers.documents.pdf.spaces import with_spaces
 from peers.documents.pdf.vertical import DOWNWARDS
@@ -23,10 +22,13 @@ _SIGNS = "+-\u2212"
 
 def main_size_and_baseline(clusters: list[Cluster]) -> tuple[float, float]:
     """Return the size and baseline of a line's ordinary text, which its superscripts may outnumber."""
-    counts = Counter(cluster.size for cluster in clusters)
+    counts: dict[float, int] = {}
+    for cluster in clusters:
+        counts[cluster.size] = counts.get(cluster.size, 0) + len(cluster.text)
     most = max(counts.values())
     size = max(size for size, count in counts.items() if 4 * count >= most)
-    return round(size, 1), statistics.median_low(cluster.baseline for cluster in clusters if cluster.size == size)
+    baselines = [cluster.baseline for cluster in clusters if cluster.size == size for _ in cluster.text]
+    return size, statistics.median_low(baselines)
 
 
 def mark_scripts(clusters: list[Cluster]) -> list[Cluster]:
@@ -64,7 +66,7 @@ def _mark_phrase(clusters: list[Cluster]) -> list[Cluster]:
                 marked += _spell(run, reference, marked[-1] if marked else None)
                 run = []
             marked.append(cluster)
-            if cluster.size > _MAX_SCRIPT_RATIO * size and cluster.text.isalnum():
+            if cluster.size > _MAX_SCRIPT_RATIO * size and any(map(str.isalnum, cluster.text)):
                 reference = cluster
     if run:
         marked += _spell(run, reference, marked[-1] if marked else None)
@@ -76,7 +78,7 @@ def _is_script(cluster: Cluster, reference: Cluster, run: list[Cluster]) -> bool
     if cluster.size <= _MAX_SCRIPT_RATIO * reference.size:
         return not -_MIN_DROP_EM < shift_em < _MIN_RAISE_EM
     is_attached = cluster.start - (run[-1] if run else reference).end < _ATTACHED_EM * reference.size
-    is_number = cluster.text.isdigit() or (cluster.text in _SIGNS and shift_em > 0)
+    is_number = cluster.text.lstrip(_SIGNS).isdigit() or (cluster.text in _SIGNS and shift_em > 0)
     is_number = is_number and cluster.direction != DOWNWARDS  # A digit is centred in a vertical column.
     return is_attached and is_number and abs(shift_em) > _MIN_FULL_SIZE_SHIFT_EM
 
@@ -90,7 +92,7 @@ def _spell(run: list[Cluster], reference: Cluster, previous: Cluster | None) -> 
         return run
 
     is_attached = previous is not None and run[0].start - previous.end < _ATTACHED_EM * reference.size
-    before = previous.text if previous is not None and is_attached else " "
+    before = previous.text[-1] if previous is not None and is_attached else " "
     raised = [cluster for cluster in inked if cluster.baseline > reference.baseline]
     lowered = [cluster for cluster in inked if cluster.baseline <= reference.baseline]
     upper = "".join(with_spaces(raised))

@@ -2,41 +2,37 @@
 
 import itertools
 
-from peers.documents.pdf.clusters import Cluster
+from peers.documents.pdf.glyphs import Cluster
 from peers.documents.pdf.scripts import is_chinese_or_japanese, is_hangul
 
 DOWNWARDS = 270
 _ASCENT_EM = 0.88
 """The part of an ideograph's square that is above the baseline."""
 _MIN_STACK = 3
+_MAX_WIDTH_EM = 1.8
 _MAX_PITCH_EM = 1.12
 """Characters in a column follow more closely than lines do, such as the rows of a table with one character each."""
 
 
 def turn_vertical_text(clusters: list[Cluster]) -> None:
     """Give upright characters that stand in columns the same direction as the rotated words between them."""
-    upright = [cluster for cluster in clusters if cluster.direction == 0]
+    # A wider cluster is a stretch of a horizontal line, and not a short number that is set across a column.
+    upright = [each for each in clusters if each.direction == 0 and each.end - each.start < _MAX_WIDTH_EM * each.size]
     east_asian = [cluster for cluster in upright if _is_east_asian(cluster)]
     stacks = _split_into_stacks(upright) if east_asian else []
-    columns = [stack for stack in stacks if _is_column(stack)]
-    in_columns = {cluster for column in columns for cluster in column}
+    in_columns = {cluster for stack in stacks if _is_column(stack) for cluster in stack}
     if not in_columns:
         return
 
     vertical = set(in_columns)
-    if 2 * len(in_columns) > len(east_asian):
+    if 2 * len(in_columns) > sum(len(cluster.text) for cluster in clusters if _is_east_asian(cluster)):
         # Short lines, short readings and the characters between rotated words are too short to tell by themselves.
         in_rows = {cluster for pair in itertools.pairwise(upright) if _is_beside(*pair) for cluster in pair}
         top = max(cluster.baseline + cluster.size for cluster in in_columns)
         bottom = min(cluster.baseline - cluster.size for cluster in in_columns)
         vertical.update(cluster for cluster in east_asian if cluster not in in_rows and bottom < cluster.baseline < top)
-    numbers = [pair for column in columns for pair in itertools.pairwise(column) if _is_beside(*pair)]
     for cluster in vertical:
         _turn(cluster)
-    for left, right in numbers:
-        # The digits of a number that is set across the column share one square.
-        left.end = right.start = (left.start + left.end) / 2
-        right.baseline = left.baseline
 
 
 def _is_east_asian(cluster: Cluster) -> bool:
@@ -46,7 +42,7 @@ def _is_east_asian(cluster: Cluster) -> bool:
 def _split_into_stacks(clusters: list[Cluster]) -> list[list[Cluster]]:
     stacks: list[list[Cluster]] = []
     for cluster in clusters:
-        if stacks and (_is_below(stacks[-1][-1], cluster) or _is_upright_number(stacks[-1], cluster)):
+        if stacks and _is_below(stacks[-1][-1], cluster):
             stacks[-1].append(cluster)
         else:
             stacks.append([cluster])
@@ -60,13 +56,6 @@ def _is_below(above: Cluster, below: Cluster) -> bool:
 
 def _is_beside(left: Cluster, right: Cluster) -> bool:
     return abs(left.baseline - right.baseline) < 0.2 * left.size and abs(right.start - left.end) < 0.4 * left.size
-
-
-def _is_upright_number(stack: list[Cluster], cluster: Cluster) -> bool:
-    """Return whether the cluster is a further digit of a number that is set across the column."""
-    top = stack[max(len(stack) - 4, 0)]
-    is_digit_pair = cluster.text.isascii() and stack[-1].text.isascii() and _is_beside(stack[-1], cluster)
-    return is_digit_pair and top.baseline > cluster.baseline and abs(cluster.start - top.start) < top.size
 
 
 def _is_column(stack: list[Cluster]) -> bool:

@@ -85,8 +85,8 @@ def character_table(texts: Sequence[str], first_code: int, code_digits: int) -> 
 class BlockFont:
     """A font for any script that needs no font file. Each glyph is a block one em wide, and spaces are blank.
 
-    A window in each block, whose place varies, sets it apart from a font of bars.
-    ."""
+    A window in each block and heights that vary set it apart from a font of bars.
+    """
 
     def __init__(self) -> None:
         self._texts = [" "]
@@ -110,7 +110,8 @@ class BlockFont:
         blocks: list[bytes] = []
         for index, text in enumerate(self._texts[1:]):
             window = "" if text == "█" else f"{150 + 175 * (index % 3)} 50 350 600 re"
-            blocks.append(stream(f"1000 0 100 0 900 700 d1 100 0 800 700 re {window} f*"))
+            top = 700 + 3 * (index % 30)
+            blocks.append(stream(f"1000 0 100 0 900 {top} d1 100 0 800 {top} re {window} f*"))
         return write_pdf(*pages, font=font, objects=[character_table(self._texts, 1, 2), blank, *blocks])
 
 

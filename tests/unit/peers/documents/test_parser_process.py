@@ -1,11 +1,13 @@
 """Parsers run in a process of their own, so a crash, a hang or a bomb costs one document and not the peer."""
 
+import contextvars
 import gzip
 import io
 import json
 import random
 import subprocess
 import sys
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -15,16 +17,18 @@ import pytest
 from peers.data.duplicates import Duplicates
 from peers.data.gather import DataFile, documents_in
 from peers.documents import messages, process, reading
-from peers.documents.limits import ParserLimits
+from peers.documents.docx import docx_text
+from peers.documents.limits import ON_PROGRESS, ParserLimits
+from peers.documents.pdf import pdf_text
 from peers.documents.remarks import MailPlace, Remarks, Unreadable
 from swarm.errors import DataError, TapestryError
 from swarm.sandbox import levels
-from swarm.sovereignty.files.formats import FileKind
 from tests.long import LAB, LONG
 from tests.paths import ROOT
 from tests.processes.commands import is_alive, wait_for
 from tests.unit.peers.data.sample_documents import docx_paragraph, make_docx, make_mbox, make_pdf
 from tests.unit.peers.documents.parser_faults import FAULTY_WORKER, faulty_parser, make_plain_mail  # noqa: F401
+from tests.unit.peers.documents.pdf_files import text_at, write_pdf
 from tests.unit.sandbox.launch import SandboxResult, build_node_command
 
 WITH_FAULTY_PARSER = pytest.mark.usefixtures("faulty_parser")
@@ -160,13 +164,41 @@ def test_a_process_that_cannot_start_is_no_fault_of_the_document(monkeypatch: py
     assert not isinstance(failure.value, DataError)
 
 
-def test_the_limit_on_time_grows_with_the_size_up_to_a_maximum() -> None:
-    limits = ParserLimits()
+def test_the_time_for_a_step_grows_with_its_size_up_to_a_maximum() -> None:
+    assert [ParserLimits().seconds_for(size_bytes) for size_bytes in (1000, 2**20, 2**40)] == [15, 45, 1800]
 
-    assert limits.seconds_for(FileKind.PDF, 1000) == 15
-    assert limits.seconds_for(FileKind.PDF, 2**20) == 75
-    assert limits.seconds_for(FileKind.HTML, 2**20) == 25
-    assert limits.seconds_for(FileKind.PDF, 2**40) == 1800
+
+@WITH_FAULTY_PARSER
+def test_a_slow_parser_has_time_for_as_long_as_it_makes_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    read("imports.html", b"<p>fine")
+    monkeypatch.setattr(reading, "LIMITS", ParserLimits(base_s=0.4))
+
+    assert read("slow.html", b"<p>plod") == ["plod"]
+    with pytest.raises(DataError, match=r"more than 0\.4 seconds of processor time"):
+        read("hangs.html", b"<p>plod, then spin")
+
+
+@WITH_FAULTY_PARSER
+def test_progress_does_not_give_a_document_endless_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reading, "LIMITS", ParserLimits(base_s=0.4, max_s=0.7))
+
+    with pytest.raises(DataError, match="seconds of processor time"):
+        read("slow.html", b"<p>plod")
+
+
+@pytest.mark.parametrize("kind", ["pdf", "docx"])
+def test_a_parser_reports_its_progress(kind: str) -> None:
+    steps: list[int] = []
+    context = contextvars.copy_context()
+    context.run(ON_PROGRESS.set, steps.append)
+
+    if kind == "pdf":
+        context.run(pdf_text, io.BytesIO(write_pdf("", "", text_at("a" * 50))), Counter())
+    else:
+        context.run(docx_text, io.BytesIO(make_docx(docx_paragraph("a" * 50))), Counter())
+
+    assert len(steps) >= 3
+    assert max(steps) > 50
 
 
 READ_FILES = """

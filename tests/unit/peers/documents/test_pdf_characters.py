@@ -245,14 +245,18 @@ def test_a_font_without_a_table_is_left_out_if_its_glyphs_have_other_shapes() ->
     assert read(write_pdf(text_at("harbourshops"), font=font, objects=shapes)) == ("", {remarks.UNREADABLE_FONT: 1})
 
 
-def test_a_scrambled_table_is_recognised_by_the_shapes_of_the_glyphs() -> None:
-    heights = dict.fromkeys("acebdh", SHORT) | dict.fromkeys("mn", TALL) | dict.fromkeys("ork", HANGING)
-    font, shapes = shaped_font(heights, f"/ToUnicode {len(heights) + 3} 0 R")
-    table = character_table("abcdefghijklmnopqr", ord("a"), 2)
+def test_the_digits_of_a_chart_need_no_table() -> None:
+    font, shapes = shaped_font({"1": TALL, "5": (-10, 700), ".": (0, 120)})
 
-    content = write_pdf(text_at("".join(heights)), font=font, objects=[*shapes, table])
+    assert read(write_pdf(text_at("1.5"), font=font, objects=shapes)) == ("1.5", {})
 
-    assert read(content) == ("", {remarks.UNREADABLE_FONT: 1})
+
+def test_a_number_that_is_set_across_a_vertical_column_stays_in_it() -> None:
+    font = BlockFont()
+    above = "".join(font.at(character, 300, 700 - 10 * row) for row, character in enumerate("それは"))
+    below = "".join(font.at(character, 300, 660 - 10 * row) for row, character in enumerate("月に開く"))
+
+    assert read(font.write_pdf(above + text_at("12", 299, 670, size=10, font="C") + below))[0] == "それは12月に開く"
 
 
 def test_a_line_with_many_latin_letters_has_the_direction_of_its_paragraph() -> None:

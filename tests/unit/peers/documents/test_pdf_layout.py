@@ -54,6 +54,104 @@ def test_a_sentence_continues_in_the_next_column(order: str) -> None:
     assert text_of("".join(ORDERS_OF_PAINTING[order])) == PARAGRAPH
 
 
+@pytest.mark.parametrize("order", ORDERS_OF_PAINTING)
+@pytest.mark.parametrize("line_end", ["", " "])
+def test_columns_that_are_one_em_apart_are_not_mixed(order: str, line_end: str) -> None:
+    left = [
+        "The harbour board met on Monday to",
+        "hear the report on the outer wall,",
+        "which the storms of the winter had",
+    ]
+    right = ["left in need of repairs. It is not", "yet", "known when the work will be ended."]
+    painted = {
+        old: column([line + line_end], x=50 + 214 * side, y=700 - 12 * row)
+        for side, (olds, lines) in enumerate([(LEFT, left), (RIGHT, right)])
+        for row, (old, line) in enumerate(zip(olds, lines, strict=False))
+    }
+
+    text = text_of("".join(painted.get(old, "") for old in ORDERS_OF_PAINTING[order]))
+
+    assert text.split() == " ".join(left + right).split()
+
+
+def test_loosely_justified_columns_that_nearly_touch_are_not_mixed() -> None:
+    lines = textwrap.wrap(PARAGRAPH, 20)
+    content = ""
+    for index, line in enumerate(lines):
+        side, row = divmod(index, 5)
+        word_spacing = (132 - 6 * len(line)) / max(line.count(" "), 1)
+        content += f"{word_spacing} Tw " + column([line], x=50 + 139 * side, y=700 - 12 * row)
+
+    assert text_of(content).split() == PARAGRAPH.split()
+
+
+TRANSCRIPT = [
+    f"The {who} saw the {what} on that day."
+    for who in ("pilot", "clerk", "nurse")
+    for what in "abcdefghijklmnopqrstuvwxy"
+]
+NUMBERINGS = {
+    "on the left": lambda number, line, y: text_at(f"{number:2}", 60, y, font="C") + text_at(line, 120, y),
+    "on the right": lambda number, line, y: text_at(line, 120, y) + text_at(str(number), 520, y, size=8),
+    "close to the line": lambda number, line, y: text_at(f"{number:2}", 100, y, font="C") + text_at(line, 120, y),
+    "as part of the line": lambda number, line, y: text_at(f"{number:2} {line}", 100, y, font="C"),
+    "every fifth line": lambda number, line, y: (
+        text_at("" if number % 5 else str(number), 60, y) + text_at(line, 120, y)
+    ),
+}
+
+
+@pytest.mark.parametrize("numbering", NUMBERINGS)
+@pytest.mark.parametrize("restarts", [True, False])
+def test_numbered_lines_are_kept_without_their_numbers(numbering: str, restarts: bool) -> None:
+    pages = ["", "", ""]
+    for index, line in enumerate(TRANSCRIPT):
+        page, row = divmod(index, 25)
+        pages[page] += NUMBERINGS[numbering]((row if restarts else index) + 1, line, 780 - 29 * row)
+
+    assert text_of(*pages).split() == " ".join(TRANSCRIPT).split()
+
+
+def test_an_answer_that_begins_several_double_spaced_pages_is_no_running_head() -> None:
+    pages = [["Yes, sir.", *TRANSCRIPT[first : first + 20]] for first in (0, 20, 40)]
+
+    text = text_of(*("".join(text_at(line, y=780 - 26 * row) for row, line in enumerate(page)) for page in pages))
+
+    assert text.count("Yes, sir.") == 3
+
+
+def test_the_numbers_of_a_table_and_of_a_list_stay() -> None:
+    table = "".join(
+        text_at(cell, 50 + 60 * x, 700 - 14 * y) for y in range(6) for x, cell in enumerate([f"{y + 1}", "Quay"])
+    )
+    items = column(["The board has agreed on these points:", *(f"{row + 1} {line}" for row, line in enumerate(LINES))])
+
+    assert text_of(table).split("\n") == [f"{number}\tQuay" for number in range(1, 7)]
+    assert all(f"{row + 1} {line}" in text_of(items) for row, line in enumerate(LINES))
+
+
+def test_the_years_of_a_chronicle_stay() -> None:
+    rows = [
+        column([f"{1990 + row}"], y=700 - 12 * row) + column([line], 90, 700 - 12 * row)
+        for row, line in enumerate(LINES)
+    ]
+
+    assert all(f"{1990 + row}" in text_of("".join(rows)) for row in range(len(LINES)))
+
+
+def test_a_row_whose_number_is_painted_apart_is_no_running_head() -> None:
+    numbers = "".join(text_at(str(number), y=800 - 24 * row) for row, number in enumerate([1, 7, 4, 9]))
+    names = "".join(text_at(name, 99, 800 - 24 * row) for row, name in enumerate(["Quay", "Pier", "Ferry", "Crane"]))
+
+    assert sorted(text_of(numbers + names).split()) == ["1", "4", "7", "9", "Crane", "Ferry", "Pier", "Quay"]
+
+
+def test_a_second_copy_of_a_page_keeps_its_first_lines() -> None:
+    letter = text_at("Dear all,", y=800) + text_at("The quay is shut.", y=770) + text_at("Erika", y=400)
+
+    assert text_of(letter, letter).count("The quay is shut.") == 2
+
+
 def test_a_word_that_is_painted_last_is_read_in_its_place() -> None:
     content = column(["The ferry        at nine.", "", "It is late."]) + column(["leaves"], x=110)
 

@@ -1,15 +1,17 @@
 """A PDF that is encrypted, damaged or too large is refused with the cause, and a damaged page is counted."""
 
+import io
 import random
 
 import pytest
 
-from peers.documents.limits import RefusedError
-from peers.documents.pdf import glyphs, reader, remarks
+from peers.data.gather import DataFile, documents_in
+from peers.documents import limits, reading
+from peers.documents.limits import ParserLimits, RefusedError
+from peers.documents.pdf import characters, reader, remarks
+from swarm.errors import DataError
 from tests.unit.peers.data.sample_documents import make_pdf
 from tests.unit.peers.documents.pdf_files import BlockFont, actual_text, read, stream, text_at, write_pdf
-
-TOO_LARGE = "more than 8,388,608 bytes"
 
 
 def test_a_pdf_that_needs_a_password_is_refused() -> None:
@@ -33,12 +35,11 @@ def test_a_damaged_page_is_counted_and_a_blank_one_is_not() -> None:
     assert read(content) == ("Kept", {remarks.DAMAGED: 1})
 
 
-def test_a_pdf_that_unpacks_too_far_is_refused_before_any_page_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(reader, "read_page")  # so any attempt to read one fails in another way
-    page_of_4_mb = "q Q " * 10**6
+def test_a_pdf_whose_pages_give_far_more_text_than_its_size_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "_ALWAYS_BYTES", 0)
 
-    with pytest.raises(RefusedError, match=TOO_LARGE):
-        read(write_pdf(page_of_4_mb, page_of_4_mb, page_of_4_mb))
+    with pytest.raises(RefusedError, match="unpacks to more than"):
+        read(write_pdf("".join(text_at("a" * 30_000, y=100 * row) for row in range(5))))
 
 
 REPAIRABLE = {
@@ -52,26 +53,22 @@ def test_a_pdf_that_needs_repair_is_read(damage: str) -> None:
     assert read(write_pdf(text_at("Minutes")).replace(*REPAIRABLE[damage])) == ("Minutes", {})
 
 
-@pytest.mark.parametrize("damage", REPAIRABLE)
-def test_a_pdf_that_needs_repair_may_unpack_no_further(damage: str) -> None:
-    with pytest.raises(RefusedError, match=TOO_LARGE):
-        read(write_pdf("q Q " * 3 * 10**6).replace(*REPAIRABLE[damage]))
-
-
 def test_a_missing_page_is_counted() -> None:
     content = write_pdf(text_at("Lost"), text_at("Kept")).replace(b"/Kids[3 0 R", b"/Kids[9 0 R")
 
     assert read(content) == ("Kept", {remarks.DAMAGED: 1})
 
 
-def test_forms_that_draw_each_other_a_billion_times_are_refused() -> None:
+def test_forms_that_draw_each_other_a_billion_times_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reading, "LIMITS", ParserLimits(memory_bytes=200 * 2**20))
     forms = [
         stream("/Next Do " * 10, f"/Subtype/Form/BBox[0 0 9 9]/Resources<</XObject<</Next {number + 1} 0 R>>>>")
         for number in range(3, 13)
     ]
+    content = write_pdf("/Next Do", objects=[*forms, "null"], resources="/XObject<</Next 3 0 R>>")
 
-    with pytest.raises(RefusedError, match=TOO_LARGE):
-        read(write_pdf("/Next Do", objects=[*forms, "null"], resources="/XObject<</Next 3 0 R>>"))
+    with pytest.raises(DataError, match="more than 200 MiB of memory"):
+        list(documents_in(io.BytesIO(content), DataFile(path=b"forms.pdf"), None))
 
 
 def test_too_many_pages_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,7 +79,7 @@ def test_too_many_pages_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_too_many_characters_on_a_page_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(glyphs, "MAX_PAGE_CHARACTERS", 5)
+    monkeypatch.setattr(characters, "MAX_PAGE_CHARACTERS", 5)
 
     with pytest.raises(RefusedError, match="more than 5 characters"):
         read(write_pdf(text_at("Minutes")))
@@ -130,7 +127,7 @@ def test_any_arrangement_of_glyphs_gives_text_without_internal_marks() -> None:
 
         text, _ = read(font.write_pdf(random_page(rng, font), random_page(rng, font)))
 
-        assert not set(text) & set("\ufdd0\ufdd1\ufdd2\ufdd3\ufffd\xad")
+        assert not set(text) & set("\ufdd0\x01\x02\x03\ufffd\xad")
 
 
 def test_a_damaged_file_gives_text_or_a_refusal() -> None:

@@ -3,7 +3,7 @@
 import pypdfium2 as pdfium
 import pytest
 
-from peers.documents.pdf import remarks
+from peers.documents.pdf import remarks, rendering, visibility
 from tests.unit.peers.documents.pdf_files import (
     BlockFont,
     actual_text,
@@ -21,7 +21,16 @@ SECRET = text_at("Erika Beispiel")
 BOX = "48 695 80 17 re"
 RECTANGLE = "/Rect[48 695 128 712]"
 GREY_PICTURE = "BI /W 1 /H 1 /CS /G /BPC 8 ID \x80 EI"
-STATES = "/ExtGState<</Clear<</ca 0>>/Faint<</ca 0.02>>/Half<</ca 0.4>>/Multiply<</BM/Multiply>>>>"
+BLACK_PICTURE = "BI /W 1 /H 1 /CS /G /BPC 8 ID \x01 EI"
+GRADIENT = (
+    "<</PatternType 2/Shading<</ShadingType 2/ColorSpace/DeviceGray/Coords[0 0 595 0]"
+    "/Function<</FunctionType 2/Domain[0 1]/C0[{0}]/C1[{0}]/N 1>>>>>>"
+)
+STATES = (
+    "/ExtGState<</Clear<</ca 0>>/Faint<</ca 0.02>>/Half<</ca 0.4>>/Multiply<</BM/Multiply>>"
+    f"/Masked<</SMask<</S/Alpha/G 3 0 R>>>>>>/Pattern<</Night{GRADIENT.format(0)}/Day{GRADIENT.format(1)}>>"
+)
+EMPTY_FORM = stream("", "/Subtype/Form/BBox[0 0 595 842]/Group<</S/Transparency>>")
 
 HIDING_OPERATORS = {
     "black box": f"{SECRET} {BOX} f",
@@ -33,6 +42,12 @@ HIDING_OPERATORS = {
     "black on black": f"{BOX} f {SECRET}",
     "nearly black on black": f"{BOX} f 0.067 g {SECRET}",
     "red on red": f"1 0 0 rg {BOX} f {SECRET}",
+    "black on a black picture": f"q 80 0 0 17 48 695 cm {BLACK_PICTURE} Q {SECRET}",
+    "black on a black gradient": f"q /Pattern cs /Night scn {BOX} f Q {SECRET}",
+    "in a white pattern": f"/Pattern cs /Day scn {SECRET}",
+    "scribbled out in white": f"{SECRET} 1 G 2 w " + "".join(f"48 {y} m 128 {y} l " for y in range(695, 712)) + "S",
+    "masked": f"/Masked gs {SECRET}",
+    "clipped by a text": f"7 Tr {text_at('.', y=100)} 0 Tr {SECRET}",
     "white": f"1 g {SECRET}",
     "white in CMYK": f"0 0 0 0 k {SECRET}",
     "nearly white": f"0.99 g {SECRET}",
@@ -53,11 +68,53 @@ HIDING_OPERATORS = {
 
 
 @pytest.mark.parametrize("way", HIDING_OPERATORS)
-def test_hidden_text_is_left_out_and_counted(way: str) -> None:
-    text, counts = read(write_pdf(f"q {HIDING_OPERATORS[way]} Q {SEEN_LINE}", resources=STATES))
+@pytest.mark.parametrize("is_in_form", [False, True])
+def test_hidden_text_is_left_out_and_counted(way: str, is_in_form: bool) -> None:
+    operators = "/Form Do" if is_in_form else HIDING_OPERATORS[way]
+    objects = [EMPTY_FORM, stream(HIDING_OPERATORS[way], "/Subtype/Form/BBox[0 0 999 999]")]
+    resources = f"{STATES}/XObject<</Form 4 0 R>>"
+
+    text, counts = read(write_pdf(f"q {operators} Q {SEEN_LINE}", objects=objects, resources=resources))
 
     assert text == SEEN
     assert counts[remarks.HIDDEN] == 1
+
+
+@pytest.mark.parametrize("state", ["/Clear gs", "/Masked gs", "0 0 10 10 re W n", "1 g", "0.05 0 0 0.05 0 0 cm"])
+def test_text_in_a_hidden_form_is_left_out(state: str) -> None:
+    objects = [EMPTY_FORM, stream(SECRET, "/Subtype/Form/BBox[0 0 595 842]")]
+    resources = f"{STATES}/XObject<</Form 4 0 R>>"
+
+    assert read(write_pdf(f"q {state} /Form Do Q {SEEN_LINE}", objects=objects, resources=resources))[0] == SEEN
+
+
+def test_slanted_text_of_which_clipping_leaves_a_sliver_is_left_out() -> None:
+    hole = "0.8 0.6 -0.6 0.8 300 -100 cm 0 0 595 842 re 99 400 72 9 re W* n"
+
+    assert read(write_pdf(f"q {hole} {text_at('Erika Bessner', 100, 400, 9, 'C')} Q {SEEN_LINE}"))[0] == SEEN
+
+
+def test_a_plain_page_is_not_rendered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(rendering.Renderer, "_render_on")
+    underline_and_picture = f"50 728 130 0.5 re f q 99 0 0 99 50 50 cm {GREY_PICTURE} Q"
+
+    assert read(write_pdf(SEEN_LINE + underline_and_picture)) == (SEEN, {})
+
+
+@pytest.mark.parametrize("operators", [f"0.9 g {BOX} f 0 g {SECRET}", f"{BOX} f 1 g {SECRET}", f"{SECRET} {BOX} S"])
+def test_text_in_a_shaded_or_framed_cell_is_not_examined(monkeypatch: pytest.MonkeyPatch, operators: str) -> None:
+    monkeypatch.delattr(visibility, "measure_ink")
+
+    assert read(write_pdf(operators)) == ("Erika Beispiel", {})
+
+
+def test_a_slight_loss_gets_no_remark() -> None:
+    pages = [text_at(f"{SEEN} {letter * 3}", y=400) for letter in "abcdefghijklm"]
+
+    text, counts = read(write_pdf(*pages, f"1 g {SECRET}", f"99 0 0 99 50 50 cm {GREY_PICTURE}"))
+
+    assert "Erika" not in text
+    assert counts == {}
 
 
 VISIBLE_OPERATORS = {
@@ -72,6 +129,7 @@ VISIBLE_OPERATORS = {
     "rotated": f"0.8 0.6 -0.6 0.8 500 -200 cm {SECRET}",
     "upside down": f"-1 0 0 -1 595 1000 cm {SECRET}",
     "over its white halo": f"1 g {SECRET} 0 g {SECRET}",
+    "fake bold in other pieces": SECRET + text_at("Erika", x=50.3) + text_at("Beispiel", x=81.0),
     "fake bold": SECRET + text_at("Erika Beispiel", x=50.3),
 }
 
@@ -94,6 +152,11 @@ def test_text_typed_over_a_white_box_replaces_what_is_under_it() -> None:
     text, _ = read(write_pdf(f"{SECRET} 1 g {BOX} f 0 g {text_at('Name withheld')}"))
 
     assert text == "Name withheld"
+
+
+@pytest.mark.parametrize("typed", [text_at("Room 4721"), text_at("Room 4721") + text_at("Room 4721", x=50.3)])
+def test_text_that_replaces_the_same_letters_in_another_order_is_no_copy(typed: str) -> None:
+    assert read(write_pdf(f"{text_at('Room 1274')} 1 g {BOX} f 0 g {typed}"))[0] == "Room 4721"
 
 
 def test_typed_blocks_cover_text() -> None:
@@ -235,11 +298,8 @@ def test_ocr_text_under_a_box_is_left_out(colour: str, is_in_picture: bool) -> N
     assert text == "The complaint came from in May."
 
 
-def test_an_ocr_layer_that_its_picture_does_not_confirm_is_kept_and_reported() -> None:
-    text, counts = read_scan("", f"{SCAN} 3 Tr {SENTENCE} {OVER_THE_NAME}")
-
-    assert text == "The complaint came from in May."
-    assert remarks.MAYBE_HIDDEN in counts
+def test_an_ocr_layer_that_its_picture_does_not_confirm_is_left_out_and_reported() -> None:
+    assert read_scan("", f"{SCAN} 3 Tr {SENTENCE}") == ("", {remarks.HIDDEN: 1, remarks.NO_TEXT: 1})
 
 
 def test_a_scan_with_only_a_stamp_still_needs_ocr() -> None:
