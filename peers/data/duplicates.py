@@ -22,7 +22,7 @@ from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.text import Text
 from peers.documents.remarks import Remark, Remarks, UnreadableError
 from swarm.errors import DataError
-from swarm.sovereignty.files.formats import FileKind, format_of
+from swarm.sovereignty.files.formats import format_of
 
 _KEPT = Remark("duplicates of earlier documents are kept", "`drop_duplicates = true` in the policy drops them")
 _DROPPED = Remark("duplicates of earlier documents are dropped")
@@ -89,8 +89,8 @@ class Duplicates:
         if read is None:
             read = partial(parts_of, file, remarks=self._remarks)
 
-        if file_format is not None and file_format.kind is FileKind.TEXT:
-            yield from self._parts_of_plain_text(file, read)
+        if file_format is not None and file_format.is_read_in_parts:
+            yield from self._parts_of_one_document(file, read)
             return
         for document, ends_document in read():
             if self.should_keep(file, blake3(document)):
@@ -105,8 +105,8 @@ class Duplicates:
 
             return gather(files, scratch, progress, read)
 
-    def _parts_of_plain_text(self, file: DataFile, read: Callable[[], Parts]) -> Parts:
-        """Filter a plain text file, which is a single document and may not fit into memory.
+    def _parts_of_one_document(self, file: DataFile, read: Callable[[], Parts]) -> Parts:
+        """Filter a file that is a single document, and may not fit into memory.
 
         If it may have to be dropped, it is read twice: first for its digest, and then for its content.
         """

@@ -210,7 +210,7 @@ def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Parts
     """Yield the parts of a file that is already open, as `parts_of` does. Raises DataError."""
     file_format = format_of(file.name)
     texts = documents_in(source, file, remarks)
-    if file_format is not None and file_format.kind is FileKind.TEXT:
+    if file_format is not None and file_format.is_read_in_parts:
         return _as_one_document(texts)
     return _as_separate_documents(texts)
 
@@ -218,7 +218,7 @@ def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Parts
 def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[str]:
     """Yield the documents in an open file of any format, without embedded base64 data. Raises DataError.
 
-    A plain text file is a single document, which is yielded in several parts.
+    A plain text file or a PDF is a single document, which is yielded in several parts.
     """
     name = file.name
     file_format = format_of(name)
@@ -353,13 +353,16 @@ def _copy_name(file: DataFile, sheets: str) -> str:
 def _write_copy(file: DataFile, copy: Path, remarks: Remarks | None) -> None:
     """Write a file's text to `copy`, with a line end after each row or extracted document."""
     file_format = format_of(file.name)
-    separator = b"" if file_format is None or file_format.kind is FileKind.TEXT else b"\n"
+    is_plain_text = file_format is None or file_format.kind is FileKind.TEXT
+    separator = b"" if file_format is None or file_format.is_read_in_parts else b"\n"
     draft = copy.with_suffix(".part")
     try:
         copy.parent.mkdir(exist_ok=True)
         with draft.open("wb") as output:
             for document in read_from(file, lambda source: documents_in(source, file, remarks), None):
                 output.write(_to_utf8(document) + separator)
+            if output.tell() and not (is_plain_text or separator):
+                output.write(b"\n")
             output.flush()
             os.fsync(output.fileno())  # a copy with its final name is trusted, even after a power cut
         rename_path(draft, copy)

@@ -44,6 +44,9 @@ def documents_of(
         file = _load(file, file_format.packed)
     size_bytes = file.seek(0, io.SEEK_END)
     file.seek(0)
+    if file_format.kind is FileKind.PDF:
+        yield from _parts_of_pdf(file, size_bytes)
+        return
     folder = "/".join(PurePath(name).parts[1:-1])  # the name begins with that of the data folder
     yield Document(size_bytes, partial(_text_of, file, file_format.kind, encoding, read_sheet, folder))
 
@@ -55,6 +58,15 @@ def _load(file: BinaryIO, packed: Packed) -> BinaryIO:
     for chunk in chunks(file, packed):
         budget.spend(content.write(chunk))
     return io.BytesIO(content.getvalue())
+
+
+def _parts_of_pdf(file: BinaryIO, size_bytes: int) -> Iterator[Document]:
+    from peers.documents.pdf import PdfReader
+
+    reader = PdfReader(file)
+    yield Document(size_bytes, reader.read)
+    while reader.has_more:
+        yield Document(size_bytes, reader.read)
 
 
 def _mails_of(file: BinaryIO, file_format: Format, encoding: str, name: str) -> Iterator[Document]:
@@ -88,10 +100,6 @@ def _text_of(
     file: BinaryIO, kind: FileKind, encoding: str, read_sheet: ReadSheet, folder: str, counts: Counter[Remark]
 ) -> str:
     match kind:
-        case FileKind.PDF:
-            from peers.documents.pdf import pdf_text
-
-            return pdf_text(file, counts)
         case FileKind.DOCX:
             from peers.documents.docx import docx_text
 

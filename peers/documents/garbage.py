@@ -99,7 +99,9 @@ def without_garbage(text: str, counts: Counter[Remark]) -> str:
             pieces += [text[copied : match.start()], cleaned]
             copied = match.end() if cleaned else match.end() + len("\n")
     if pieces:
-        text = "".join([*pieces, text[copied:]]).strip("\n")
+        # A line end that was there before separates this part of a long document from the next.
+        ending = text[len(text.rstrip("\n")) :]
+        text = "".join([*pieces, text[copied:]]).strip("\n") + ending
     return text if not text.isspace() else ""
 
 

@@ -38,7 +38,7 @@ def extracted(
     excluded_mails: Sequence[int] = (),
     depth: int = 0,
 ) -> Iterator[str]:
-    """Yield the text of a document, or of each mail in a mailbox.
+    """Yield the text of a document, or of each mail in a mailbox. A long PDF comes in several parts.
 
     Args:
         remarks: receives the remarks, and each document that cannot be read, for which it usually raises DataError.

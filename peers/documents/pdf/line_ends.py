@@ -1,7 +1,7 @@
 """Joins the lines of a paragraph: with a space, without one, or by taking a hyphen out.
 
 A hyphen may belong to its word, and a Korean line may end within a word. These cases are marked, and decided at the
-end by how the document writes the same words elsewhere.
+end by how the surrounding pages write the same words.
 """
 
 import re
@@ -57,9 +57,8 @@ def continued(line: Line, following: Line) -> str:
     return text if is_attached else text + " "
 
 
-def settle_line_ends(lines: Iterable[str]) -> str:
-    """Return the text of a document, after deciding the line ends that `continued` left open."""
-    passages = list(_gather(lines))
+def settle_line_ends(passages: list[str]) -> str:
+    """Return the text of some passages, after deciding the line ends that `continued` left open."""
     korean_spaces = sum(passage.count(_KOREAN_SPACE) for passage in passages)
     # Word processors keep the space at the end of a line, so in their files a line without one ends within a word.
     keeps_spaces = 5 * korean_spaces > sum(passage.count(_OPEN_SPACE) for passage in passages)
@@ -82,7 +81,7 @@ def settle_line_ends(lines: Iterable[str]) -> str:
     return "".join(passages)
 
 
-def _gather(lines: Iterable[str]) -> Iterator[str]:
+def gather_passages(lines: Iterable[str]) -> Iterator[str]:
     """Join lines to passages that end between words. A whole book would be copied in each step."""
     passage = ""
     for line in lines:
@@ -90,7 +89,8 @@ def _gather(lines: Iterable[str]) -> Iterator[str]:
         if len(passage) > _PASSAGE_CHARACTERS and line.endswith((" ", "\n")):
             yield passage
             passage = ""
-    yield passage
+    if passage:
+        yield passage
 
 
 def _find_words(passages: list[str]) -> set[str]:

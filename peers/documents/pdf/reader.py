@@ -14,6 +14,7 @@ PDFium is native code and not thread-safe, so call this from one thread of a pro
 import io
 from collections import Counter
 from collections.abc import Iterator
+from itertools import islice
 from typing import BinaryIO
 
 import numpy as np
@@ -22,7 +23,7 @@ import pypdfium2.raw as pdfium_c
 
 from peers.documents.limits import ENCRYPTED, Budget, RefusedError
 from peers.documents.pdf import remarks
-from peers.documents.pdf.line_ends import settle_line_ends
+from peers.documents.pdf.line_ends import gather_passages, settle_line_ends
 from peers.documents.pdf.margins import Page, without_margins
 from peers.documents.pdf.pages import read_page
 from peers.documents.pdf.paragraphs import join_paragraphs
@@ -32,29 +33,61 @@ from peers.documents.remarks import Remark
 MAX_PAGES = 50_000
 _BYTES_PER_OPENING = 2**22
 """PDFium keeps all that it has read of a file, so the file is opened anew after about this much."""
+_PASSAGES_PER_PART = 16
 _DAMAGED = "it is damaged, or not PDF: save or copy it again, or move it out of the folder"
 
 
+class PdfReader:
+    """Reads a PDF in parts of about a megabyte, so that a long book needs no more memory than a short one."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.has_more = False
+        """Whether the last `read` has left text for another."""
+        self._findings = remarks.Findings()
+        self._page_count = 0
+        self._characters = 0
+        self._passages = self._read_passages(file)
+        self._next_passages: list[str] = []
+
+    def read(self, counts: Counter[Remark]) -> str:
+        """Return the next part of the text that a reader sees. The last part counts what is left out or uncertain.
+
+        Raises:
+            RefusedError: The file is encrypted, damaged, or above a limit.
+        """
+        self.has_more = False
+        passages = [*self._next_passages, *islice(self._passages, _PASSAGES_PER_PART)]
+        self._next_passages = list(islice(self._passages, 1))
+        self.has_more = bool(self._next_passages)
+
+        text = settle_line_ends(passages)
+        self._characters += len(text)
+        if not self.has_more:
+            counts.update(self._findings.worth_a_look(self._page_count, self._characters))
+        return text
+
+    def _read_passages(self, file: BinaryIO) -> Iterator[str]:
+        budget = Budget(file)
+        findings = self._findings
+        with _open(file) as document:
+            self._page_count = len(document)
+            findings.counts[remarks.ATTACHMENTS] = document.count_attachments()
+            if document.get_formtype() == pdfium_c.FORMTYPE_XFA_FULL:
+                findings.counts[remarks.ANNOTATION_TEXT] = 1  # Its pages only hold a notice for other viewers.
+        if self._page_count > MAX_PAGES:
+            remedy = "split it, such as with `qpdf --split-pages=1000`"
+            raise RefusedError(f"it has more than {MAX_PAGES:,} pages: {remedy}")
+
+        pages = _read_pages(file, self._page_count, budget, findings)
+        yield from gather_passages(join_paragraphs(without_margins(pages)))
+
+
 def pdf_text(file: BinaryIO, counts: Counter[Remark]) -> str:
-    """Return the text that a reader sees, and count what is left out or uncertain.
-
-    Raises:
-        RefusedError: The file is encrypted, damaged, or above a limit.
-    """
-    budget = Budget(file)
-    with _open(file) as document:
-        page_count = len(document)
-        attachments = document.count_attachments()
-        is_dynamic_form = document.get_formtype() == pdfium_c.FORMTYPE_XFA_FULL
-    if page_count > MAX_PAGES:
-        raise RefusedError(f"it has more than {MAX_PAGES:,} pages: split it, such as with `qpdf --split-pages=1000`")
-    findings = remarks.Findings(Counter({remarks.ATTACHMENTS: attachments}))
-    if is_dynamic_form:
-        findings.counts[remarks.ANNOTATION_TEXT] = 1  # Its pages only hold a notice for viewers that cannot show it.
-
-    pages = _read_pages(file, page_count, budget, findings)
-    text = settle_line_ends(join_paragraphs(without_margins(pages)))
-    counts.update(findings.worth_a_look(page_count, len(text)))
+    """Return the whole text of a PDF. Raises as `PdfReader.read`."""
+    reader = PdfReader(file)
+    text = reader.read(counts)
+    while reader.has_more:
+        text += reader.read(counts)
     return text
 
 

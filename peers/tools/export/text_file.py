@@ -32,8 +32,8 @@ class TextFile:
         with self.path.open("rb") as file:
             parts = self._read_parts(file)
             # The reader yields one part for each row of a table, and one for a format that is read whole. Plain text
-            # comes in arbitrary parts, which together are one document.
-            parts_are_documents = file_format is not None and (file_format.has_rows or file_format.is_document)
+            # and PDFs come in arbitrary parts, which together are one document.
+            parts_are_documents = file_format is not None and not file_format.is_read_in_parts
             documents = parts if parts_are_documents else [_join_up_to(parts, max_characters)]
             for document in documents:
                 text = document[:max_characters].encode("utf-8", "replace").decode()  # JSON can hold half a character

@@ -97,6 +97,11 @@ class Format:
         return self.kind is not FileKind.TEXT and not self.is_document
 
     @property
+    def is_read_in_parts(self) -> bool:
+        """Whether the file is a single text that may be too long for memory, and is therefore read in parts."""
+        return self.kind in (FileKind.TEXT, FileKind.PDF)
+
+    @property
     def is_document(self) -> bool:
         """Whether the text has to be extracted, as from a PDF."""
         return self.kind in _DOCUMENTS.values() or self.is_converted

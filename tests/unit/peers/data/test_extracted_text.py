@@ -127,7 +127,6 @@ BAD_FILES: dict[str, tuple[Callable[[], bytes], str]] = {
     "password.pdf": (lambda: make_pdf("secret", password="x"), "it is encrypted"),
     "cut.pdf": (lambda: make_pdf("secret")[:300], "damaged, or not PDF"),
     "page.pdf": (lambda: b"<html>secret", "damaged, or not PDF"),
-    "bomb.pdf": (lambda: make_pdf(b" " * 10**7), TOO_LARGE),
     "bomb.docx": (lambda: make_docx_that_claims(unpacked_bytes=4 * 10**9), TOO_LARGE),
     "tags.docx": (lambda: make_docx("<p/>" * 10**6), TOO_LARGE),
     "bomb.html.gz": (lambda: gzip.compress(b"<p>" * 3 * 10**6), TOO_LARGE),

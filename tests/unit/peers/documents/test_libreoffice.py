@@ -278,7 +278,7 @@ def test_a_file_that_keeps_libreoffice_busy_is_refused(monkeypatch: pytest.Monke
     endless = row(cell(VISIBLE, 'table:number-columns-repeated="1000"'), attributes='table:number-rows-repeated="9000"')
     monkeypatch.setattr(reading, "LIMITS", ParserLimits(base_s=3))
 
-    with pytest.raises(DataError, match=r"reading it takes more than"):
+    with pytest.raises(DataError, match=r"takes more than 3 seconds"):
         read("a.fods", flat_file("spreadsheet", f"<table:table>{endless}</table:table>"))
 
 

@@ -2,14 +2,18 @@
 
 import io
 import random
+from collections import Counter
 
 import pytest
 
-from peers.data.gather import DataFile, documents_in
+from peers.data.gather import DataFile, documents_in, parts_in
 from peers.documents import limits, reading
+from peers.documents.extract import documents_of
 from peers.documents.limits import ParserLimits, RefusedError
-from peers.documents.pdf import characters, reader, remarks
+from peers.documents.pdf import characters, line_ends, reader, remarks
+from peers.documents.remarks import Remark
 from swarm.errors import DataError
+from swarm.sovereignty.files.formats import FileKind, Format
 from tests.unit.peers.data.sample_documents import make_pdf
 from tests.unit.peers.documents.pdf_files import BlockFont, actual_text, read, stream, text_at, write_pdf
 
@@ -141,3 +145,26 @@ def test_a_damaged_file_gives_text_or_a_refusal() -> None:
             assert "quay" not in str(error)
         else:
             assert len(text) < 100
+
+
+def test_a_long_pdf_comes_in_parts_that_together_are_its_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    content = write_pdf(*(text_at(f"Part {letter}.") for letter in "ABCDEFGH"), "")
+    content = content.replace(b"/Kids[3 0 R", b"/Kids[99 0 R")
+    whole_text, whole_counts = read(content)
+    monkeypatch.setattr(line_ends, "_PASSAGE_CHARACTERS", 1)
+    monkeypatch.setattr(reader, "_PASSAGES_PER_PART", 2)
+
+    counts = Counter[Remark]()
+    parts = [part.parse(counts) for part in documents_of(io.BytesIO(content), Format(FileKind.PDF), "", "a.pdf")]
+
+    assert len(parts) == 3
+    assert "".join(parts) == whole_text
+    assert counts == whole_counts == {remarks.DAMAGED: 1}
+
+
+def test_the_parts_of_a_pdf_are_one_document(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.data.gather.extracted", lambda *_: iter(["A long ", "book."]))
+
+    parts = list(parts_in(io.BytesIO(), DataFile(path=b"a.pdf"), None))
+
+    assert parts == [(b"A long ", False), (b"book.", False), (b"\n", True)]
