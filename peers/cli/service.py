@@ -61,7 +61,7 @@ _MAX_BACKOFF_DOUBLINGS = 7
 
 
 def install(**typed: Any) -> None:
-    """Check this machine, ask once, and run the peer as your service. Takes the options of `tapestry join`.
+    """Check this machine, ask once, and run the peer as your service. Takes most options of `tapestry join`.
 
     Type it again to change options, or after an upgrade.
     """
