@@ -142,6 +142,12 @@ def _mix_in(entry: Corpus, share: float | None, others: list[Corpus]) -> tuple[C
     return (*scaled, *replay, replace(entry, share=share))
 
 
+def _has_auxiliary_server(charter: Charter) -> bool:
+    """Return whether the run is sure to have a server that takes uploads. A consortium's server only lets peers in."""
+    is_consortium = len(set(charter.genesis.members)) > 1
+    return charter.training.due == "seconds" and not is_consortium
+
+
 async def upload_corpus(
     visit: Visit, text: NewCorpus, rules: Rules, amendment: SignedAmendment | None, outcome: Outcome
 ) -> None:
@@ -155,8 +161,11 @@ async def upload_corpus(
 
     document = b"" if amendment is None else proposal.encode(proposal.add_signature(amendment, rules, visit.key))
     hosts = visit.servers
-    if not hosts and rules.charter.training.due != "seconds":  # scripts of such runs copy the text themselves
-        outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
+    if not hosts and not _has_auxiliary_server(rules.charter):
+        outcome.add(
+            "this run has no auxiliary peers: copy the text to its server, and restart `bootstrap` there with "
+            "--corpus DIR"
+        )
         return
 
     entry = text.entry

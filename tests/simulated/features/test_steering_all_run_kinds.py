@@ -380,7 +380,7 @@ def test_a_voter_that_leaves_during_long_inner_steps_is_replaced_and_costs_no_st
 
 
 def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
-    """Only runs with timed rounds are sure to have a server that takes it."""
+    """Only a single founder's run with timed rounds is sure to have a server that takes it."""
 
     async def try_upload(charter: Charter) -> Outcome:
         sim = await start_members(charter)
@@ -396,8 +396,9 @@ def test_corpus_upload_without_an_auxiliary_peer_is_manual_or_refused() -> None:
         finally:
             await finish_and_check(sim)
 
-    untimed = consortium_charter(genesis=3, elements=ONE_CHUNK)
-    assert "copy the text to its server" in run_virtual(try_upload(untimed)).lines[0]
+    for round_s in (None, 10.0):
+        consortium = consortium_charter(genesis=3, round_s=round_s, elements=ONE_CHUNK)
+        assert "copy the text to its server" in run_virtual(try_upload(consortium)).lines[0]
     with pytest.raises(NetworkError, match="no auxiliary peer of a member is online"):
         run_virtual(try_upload(open_charter(genesis=3, elements=ONE_CHUNK)))
 
