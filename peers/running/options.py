@@ -33,7 +33,9 @@ _MONTHLY_HELP = "The most traffic in any 31 days, both ways together. The peer p
 MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit are kept in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
-_MACHINE_HELP = "shared: low priority, and pauses for games and on battery; auto: shared without a passport."
+_MACHINE_HELP = (
+    "shared: low priority, and pauses for games and on battery; auto: shared without --passport or an invitation."
+)
 _INVITE_HELP = "The run's invite, or its server's multiaddr or HOST[:PORT]."
 _HOOK_HELP = "Gets alarms, a moved server's invite and the finish: a command on its input, a URL as a JSON POST."
 _EXAM_HELP = "Multiple-choice questions in --data, labelled for evaluation, to score the Shared Base on. Repeatable."

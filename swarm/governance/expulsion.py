@@ -49,14 +49,20 @@ def describe_consequences(member: Member, rules: Rules) -> list[str]:
         f"afterwards, the members are {format_names(staying)}, and only a new invitation brings {name} back",
         f"{name} keeps the model that it has, and its past updates stay in the model",
     ]
+    charter = rules.charter
+    too_few_for_sums = isinstance(charter.aggregation, SecureSum) and len(staying) < SECURE_MEMBERS
     if rules.threshold > len(staying):
+        # A successor can only drop members, so it would be refused where too few remain for a secure sum.
+        if too_few_for_sums:
+            remedy = "`tapestry export` the model, and `tapestry found --adopt` it"
+        else:
+            remedy = "see `tapestry successor --help`"
         lines.append(
             f"warning: it takes {rules.threshold} signatures, so {name} itself must sign. If it refuses, the others "
-            "continue without it in a new run: see `tapestry successor --help`"
+            f"continue without it in a new run: {remedy}"
         )
 
-    charter = rules.charter
-    if isinstance(charter.aggregation, SecureSum) and len(staying) < SECURE_MEMBERS:
+    if too_few_for_sums:
         lines.append("warning: secure sums need three members, so training will pause until you invite a new one")
 
     revoked = rules.revoked.plus(Revocation(run_id=rules.run_id, key=member.key, reason=NO_REASON))

@@ -180,8 +180,18 @@ def test_signers_of_a_secure_run_of_three_are_warned() -> None:
     text = "\n".join(describe_consequences(rules.charter.members[2], rules))
 
     assert "it takes 3 signatures, so c itself must sign" in text
+    assert "found --adopt" in text
+    assert "successor" not in text
     assert "training will pause" in text
     assert "needs 3 founders, and only 2 will be members" in text
+
+
+def test_signers_of_a_plain_run_of_three_are_pointed_to_a_successor() -> None:
+    rules = Rules.genesis(founded_charter("plain", countries=("DE",) * 3))
+
+    text = "\n".join(describe_consequences(rules.charter.members[2], rules))
+
+    assert "tapestry successor" in text
 
 
 def test_reason_of_a_departure_is_refused() -> None:
