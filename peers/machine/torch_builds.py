@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from swarm.runtime.install_commands import pip_command
+from swarm.text.escaping import shell_word
 
 TORCH = "2.13.0"
 """The version in constraints.txt. Other versions come in other builds."""
@@ -46,7 +47,7 @@ def index_url(build: str) -> str:
 def command(build: str) -> str:
     """Return the shell command that replaces the torch in this Python's environment with the given build."""
     # Without the build in the version, pip would be satisfied by any installed build.
-    install = f"{pip_command('install')} torch=={TORCH}+{build} --index-url {index_url(build)}"
+    install = f"{pip_command('install')} torch=={TORCH}+{build} --index-url {shell_word(index_url(build))}"
 
     # This build's libraries may remain from an earlier installation, with their files overwritten. Pip would consider
     # them intact and not restore them, so they are removed first.
