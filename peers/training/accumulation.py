@@ -25,7 +25,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from peers.data.masks import count_targets
 from peers.machine.accelerator import Device, Precision
 from peers.machine.device import DTYPES, MemoryShortage, NoMemoryError, is_out_of_memory, keep_within_free
-from peers.training.attempts import Failed, attempt, clean_up
+from peers.training.attempts import Failed, attempt, clean_up, wait_for_autograd
 from peers.training.lean.stepping import GradientSums
 from peers.training.sharding import gather_in, is_sharded
 from swarm.clock import process_s
@@ -191,6 +191,7 @@ class Accumulator:
         work = partial(self._accumulate, tokens_BL, self._loss_shares(tokens_BL))
         failure = attempt(work, self.ranks, is_expected)
         if failure is not None:
+            wait_for_autograd(self._device)
             clean_up(self._model)
             self._shortage.note()
             return failure

@@ -101,6 +101,16 @@ def reserve_memory(what: str, size_bytes: int, device: Device, ranks: Ranks) -> 
     require(what, lambda: torch.empty(size_bytes, dtype=torch.uint8, device=device.kind), device, ranks)
 
 
+def wait_for_autograd(device: Device) -> None:
+    """Return once autograd has dropped the activations of a backward pass that has failed.
+
+    An accelerator's backward pass runs in a thread of its own, which reports an error before it frees anything. A retry
+    could therefore find the memory still taken. That thread makes one pass at a time, so an empty pass waits for it.
+    """
+    empty = torch.empty(0, device=device.kind, requires_grad=True)
+    empty.backward(torch.empty_like(empty))
+
+
 def clean_up(model: Any) -> None:
     """Free what a failed pass has left: gradients, FSDP's gathered weights, and the allocator's cache."""
     model.zero_grad(set_to_none=True)

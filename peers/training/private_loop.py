@@ -42,7 +42,7 @@ from peers.privacy.examples import ExampleReader, Examples, PoissonSampler, Toke
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
 from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
-from peers.training.attempts import MemoryWaiter, attempt, clean_up, require
+from peers.training.attempts import MemoryWaiter, attempt, clean_up, require, wait_for_autograd
 from peers.training.context import TrainerContext
 from peers.training.evaluation_data import EvaluationData
 from peers.training.inner_optimizer import inner_optimizer
@@ -233,6 +233,7 @@ class PrivateSteps:
         """Run `work`, and repeat it with activation checkpointing if memory runs out. Raises NoMemoryError."""
         self._fits = False
         while attempt(work, ALONE) is not None:
+            wait_for_autograd(self._device)
             clean_up(self._model)
             self._shortage.note()
             if self.uses_checkpointing or not enable_activation_checkpointing(self._model):

@@ -433,6 +433,23 @@ def test_one_unlucky_allocation_does_not_shrink_the_micro_batch() -> None:
         assert torch.equal(gradient_of(step), expected_gradient)
 
 
+def test_a_failed_backward_pass_has_freed_its_activations_before_the_retry() -> None:
+    """Autograd's own thread frees them, in a race with the retry. One pass would therefore show little."""
+    step = make_step(CARD)
+    step.accumulator.setting = (TRAINING.batch_size, True)  # with checkpointing, the error's traceback holds them
+    with record_allocations() as allocations:
+        step.accumulator.backward(TOKENS_BL)
+    first_of_backward = allocations.index("autograd")
+
+    used_bytes: set[int] = set()
+    for index in range(first_of_backward, first_of_backward + 100, 3):
+        with fail_allocation(index):
+            assert step.accumulator.attempt(TOKENS_BL) is not None
+        used_bytes.add(DRIVER.used_bytes)
+
+    assert len(used_bytes) == 1
+
+
 def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
     """`tapestry bench scaling` compares a simulated swarm with data-parallel training. This runs both, briefly."""
     monkeypatch.setattr("benchmarks.scaling.training._PASS_ELEMENTS", 1)  # one peer in each pass, as with --full
