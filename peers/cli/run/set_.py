@@ -163,8 +163,8 @@ async def upload_corpus(
     hosts = visit.servers
     if not hosts and not _has_auxiliary_server(rules.charter):
         outcome.add(
-            "this run has no auxiliary peers: copy the text to its server, and restart `bootstrap` there with "
-            "--corpus DIR"
+            "this run has no auxiliary peers: copy the text to its server. Once the change is in force, restart "
+            "`bootstrap` there with --corpus DIR"
         )
         return
 
