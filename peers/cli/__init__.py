@@ -8,10 +8,14 @@ import sys
 from peers.cli.name_clashes import describe_name_clash
 from peers.machine import windows_errors
 
+_OPENMP_SPIN_COUNT = 1000
+"""How often an idle thread of torch polls for work before it sleeps. GNU OpenMP's own default is 300,000."""
+
 
 def main() -> None:
     """Run the `tapestry` command. This is the entry point of the installed program."""
     open_standard_streams()
+    _limit_busy_waiting()
     atexit.register(_skip_final_garbage_collection)
 
     clash = describe_name_clash("swarm")  # Every command imports this package.
@@ -32,6 +36,16 @@ def _run_command() -> None:
     from peers.cli.app import app
 
     app()
+
+
+def _limit_busy_waiting() -> None:
+    """Make torch's idle threads sleep soon, here and in child processes, unless the user has chosen how they wait.
+
+    If another program occupies a core, a polling thread keeps the others from running, and a model on the CPU becomes
+    several times slower than with one thread. OpenMP reads the setting when torch is imported.
+    """
+    if "OMP_WAIT_POLICY" not in os.environ:
+        os.environ.setdefault("GOMP_SPINCOUNT", str(_OPENMP_SPIN_COUNT))
 
 
 def _skip_final_garbage_collection() -> None:

@@ -1,5 +1,6 @@
 """`tapestry` copes with the ways in which shells and daemons start it, and ends without needless delay."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from peers.cli import _limit_busy_waiting
 from peers.cli.output import _expand_home
 from peers.models.model import build
 from swarm.errors import ModelError
@@ -82,3 +84,16 @@ def test_the_slow_garbage_collection_at_exit_is_skipped() -> None:
 def test_garbage_is_collected_at_exit_if_triton_is_loaded() -> None:
     """Triton would report its frozen objects as leaks."""
     assert count_frozen_objects_at_exit(setup="sys.modules['triton'] = sys; gc.freeze()") == 0
+
+
+@pytest.mark.parametrize(
+    ("chosen", "spin_count"), [({}, "1000"), ({"GOMP_SPINCOUNT": "5"}, "5"), ({"OMP_WAIT_POLICY": "ACTIVE"}, None)]
+)
+def test_idle_threads_sleep_soon_unless_the_user_has_chosen_otherwise(
+    chosen: dict[str, str], spin_count: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "environ", dict(chosen))
+
+    _limit_busy_waiting()
+
+    assert os.environ.get("GOMP_SPINCOUNT") == spin_count
