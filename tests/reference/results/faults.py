@@ -42,24 +42,6 @@ def schedules() -> Rows:
     yield Source(name, "make lab NAME=schedules")
 
 
-@table("Killed processes", "Measured")
-def kills() -> Rows:
-    """While real peers train, one of their processes is killed with SIGKILL every few seconds. The test checks
-    that no round ever has two results, and times how long the affected peer takes to return.
-    """
-    name = "faults/sigkills.json"
-    run = read(name)
-    yield "kills", "rounds", "failures", "median return, s", "longest, s"
-    yield (
-        run["kills"],
-        f"{run['rounds']:,}",
-        run["failed"] or "none",
-        f"{run['median_return_s']:.0f}",
-        f"{run['longest_return_s']:.0f}",
-    )
-    yield Source(name)
-
-
 @table("Finding a forger", "Simulated")
 def forgers() -> Rows:
     """In each round, one owner lengthens one of its means by 2 %, which only recomputing that mean can show. The voters

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 
 from benchmarks.home.report import FIGURES, ROUGH_FIGURES, format_figure
-from peers.terminal.figures import format_size
 from tests.reference.results.table import (
     Rows,
     Source,
@@ -62,7 +61,7 @@ def public_run() -> Rows:
       memory and a 12 GB card.
     - Nodes take outer steps and use their disks at 500 MB/s, and their other work takes no time.
     - A round has 32 chunks instead of 239, so two time limits for single messages and the rate limits are lifted.
-    - The sizes of ledgers and receipts are calculated from [real ones](#a-volunteers-disk).
+    - The sizes of ledgers and receipts are calculated, and `make lab NAME=disk` compares them with real ones.
     - Text downloads, the file system's journal, validity checks of chunks and the model's quality are left out.
     """
     yield from _tabulate_day(PLAIN_DAY, _COMMON_FIELDS)
@@ -91,27 +90,3 @@ def rough_day() -> Rows:
     """
     yield from _tabulate_day(ROUGH_DAY, (*_COMMON_FIELDS, *_FIELDS_OF_BROKEN_PCS))
     yield Source(ROUGH_DAY, "make lab NAME=rough")
-
-
-@table("A volunteer's disk", "Measured, predicted and simulated")
-def disk() -> Rows:
-    """This table checks the estimates of `join` and of the simulation against real peers. A server and six PCs train
-    4.3 million parameters at 20 Mbit/s with rounds of 6 seconds, and 31 rounds are scaled up to a day. The PC behind
-    NAT runs the built-in trainer, while the dialable one runs a stand-in that saves no optimizer state. Both train
-    on their own text, so they save every round.
-    """
-    name = "home/disk.json"
-    labels = {"growth_bytes": "growth", "written_bytes": "writes", "traffic_bytes": "traffic"}
-
-    yield "PC", "in 24 hours", "measured", "`join` states", "`bench home` simulates"
-    for kind, pc in read(name)["pcs"].items():
-        for field, label in labels.items():
-            is_simulated = field in pc["simulated_over_measured"]
-            yield (
-                kind.replace("_nat", " NAT"),
-                label,
-                format_size(pc["measured"][field]),
-                format_size(pc["stated"][field]),
-                format_size(pc["simulated"][field]) if is_simulated else "-",
-            )
-    yield Source(name)

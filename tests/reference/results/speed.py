@@ -120,21 +120,6 @@ def memory_mode_speeds() -> Rows:
     yield f"A step has {predicted.SEQUENCES} sequences of {LENGTH:,} tokens, and a pass has {predicted.IN_A_PASSAGE}."
 
 
-@table("Making way for a game", "Simulated")
-def game() -> Rows:
-    """A real peer trains on a simulated card and driver, until another program asks for half of the card's memory or
-    for its computing time. The peer should release the card within ten seconds, and resume when the program ends. No
-    real game has been tried.
-    """
-    name = "rungs/game.json"
-    run = read(name)
-    yield "the game needs", "seconds until it is served", "seconds from its end to a counted update"
-    for resource in ("memory", "time"):
-        timings = run[f"game_wants_{resource}"]
-        yield resource, timings["served_s"], timings["counts_again_s"]
-    yield Source(name)
-
-
 @table("Windows under Wine", "Measured")
 def windows() -> Rows:
     """uv installs the Windows wheel under Wine, without a compiler or git. Two Windows peers and two Linux peers then
