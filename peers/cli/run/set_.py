@@ -84,7 +84,7 @@ def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
     folder = text.folder.path
     packed = read_manifest(folder)
     if not charter.model.tokenizer_digest:
-        raise UsageError("--corpus: this run has no tokenizer, so it cannot provide text: peers bring their own")
+        raise UsageError("this run has no tokenizer, so it cannot provide text: peers bring their own")
     if packed.tokenizer != charter.model.tokenizer_digest:
         raise UsageError(
             f"{folder} has other tokens than the run: pack its text again with "
