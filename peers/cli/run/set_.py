@@ -388,6 +388,11 @@ async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
             "only admitted peers vote and lead from now on, and `tapestry run trust` admits a volunteer. With fewer "
             "than three of them, two with an open port, rounds pause while the server is down"
         )
+    if new.admits_volunteers and new.admission != old.admission and not new.weights.audited:
+        outcome.add(
+            "warning: this run has no spot checks, so nothing caps the weight of volunteers. A run has them if it is "
+            "founded with --public and a corpus"
+        )
     if new.volunteers_may_vote and old.admission.volunteers == "train":
         outcome.add("warning: strangers can become voters again. If the invite is public, use --public instead")
     return outcome

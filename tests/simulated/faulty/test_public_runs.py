@@ -175,6 +175,19 @@ async def test_an_amendment_takes_the_votes_from_volunteers_by_every_way_of_read
 
 
 @in_virtual_time
+async def test_making_a_run_without_spot_checks_public_warns_of_the_volunteers_weight() -> None:
+    sim = await start_timed_run(2, charter=OPEN_CHARTER)
+    assert not OPEN_CHARTER.weights.audited
+
+    made_public = await run_set(sim, SetOptions(is_public=True))
+    extended = await run_set(sim, SetOptions(days=1))
+
+    assert any("no spot checks" in line for line in made_public.lines)
+    assert not any("no spot checks" in line for line in extended.lines)
+    await finish_and_check(sim)
+
+
+@in_virtual_time
 async def test_a_run_is_not_made_public_while_no_admitted_peer_could_lead() -> None:
     sim = await start_timed_run(3, charter=OPEN_CHARTER)
     await kill_until_missed(sim, SERVER, by=1)
