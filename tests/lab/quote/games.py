@@ -24,6 +24,7 @@ from peers.running.status import read_idle_reason
 from swarm import events
 from tests.lab.friends import machines as friends
 from tests.lab.quote import tutorial
+from tests.paths import ROOT
 from tests.processes.commands import Peer, assert_same_states, wait_for
 from tests.processes.shared_pc import GAME
 
@@ -44,7 +45,7 @@ _SIZE = r"([\d.]+)(?: ([MGT])B)?-([\d.]+) ([MGT])B"
 
 def join(machines: friends.Machines, name: str) -> Peer:
     files = (f"GAME_FILE={Path(name).absolute()}.game", f"IO_FILE={Path(name).absolute()}.io")
-    program = ("env", *files, "sh", "-c", _COUNT_WRITES, "sh", sys.executable, "-c", _WITH_GAMES)
+    program = ("env", f"PYTHONPATH={ROOT}", *files, "sh", "-c", _COUNT_WRITES, "sh", sys.executable, "-c", _WITH_GAMES)
     return machines.join(name, "--machine", "shared", program=program)
 
 
