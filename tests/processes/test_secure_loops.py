@@ -67,7 +67,8 @@ def write_run_files(*charter_options: object) -> None:
 
 @pytest.mark.usefixtures("in_tmp_path")
 def test_loops_share_their_last_steps_and_one_that_ends_alone_warns(cleanup: ExitStack) -> None:
-    write_run_files()
+    # A loop that starts first would otherwise use up its steps while it waits for the other voters.
+    write_run_files("--no-train-alone")
     address = wait_for_address(start_bootstrap(cleanup, Path("server"), "charter.toml"))
     forked_python = cleanup.enter_context(start_fork_server("torch._dynamo"))
     command = (*forked_python, "tests.processes.secure_loop", address, LOOPBACK)
