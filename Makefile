@@ -55,7 +55,7 @@ test: setup ## the quick tests of every package, and one swarm of real processes
 
 # Real peers keep making rounds while their test waits, so a slow test also costs more. Simulations have no deadlines
 # in real time, and therefore run beside them at a low priority.
-test-long: setup ## all other tests: real peers, real models, long simulations and the Spin models
+test-long: setup ## the slow tests: real peers, real models, long simulations and the Spin models
 	nice $(PYTEST) --suite long --timeout 3000 tests/simulated & \
 	$(PYTEST) --suite long --ignore tests/simulated; status=$$?; wait $$! && exit $$status
 
