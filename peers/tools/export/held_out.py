@@ -29,6 +29,8 @@ class HeldOut:
 
     windows: list[list[int]]
     """The tokens of each window. Those of prompts are masked as in `peers.data.masks`."""
+    context: int
+    """The maximum number of tokens in a window, and in a batch of shorter ones."""
     tokens: int = 0
     """The number of tokens that are scored."""
     bytes: int = 0
@@ -59,7 +61,7 @@ def read_held_out(files: Sequence[TextFile], reading: Reading, context: int, max
         DataError: a file cannot be read, or there is no token to score.
         ModelError: conversations need a chat template, and the model has none.
     """
-    held_out = HeldOut([])
+    held_out = HeldOut([], context)
     model_check = ModelCheck(reading.folder)  # gives the readers the model's chat template
     if len(files) * context <= max_tokens:
         # Every file gets a window. Small ones go first, and leave the rest of their share to large ones.

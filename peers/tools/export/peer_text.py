@@ -83,7 +83,7 @@ def read_peer_text(text: PeerText, reading: "Reading", context: int, max_tokens:
     from peers.tools.export.held_out import HeldOut
 
     bos = reading.tokenizer.bos if text.has_bos and reading.tokenizer else None
-    held_out = HeldOut([])
+    held_out = HeldOut([], context)
     for window_T, is_conversation in _windows(text.tokens_HL, context, bos):
         target_positions = 1 + np.flatnonzero(is_target(window_T[1:]))
         scored = min(len(target_positions), max_tokens - held_out.tokens)

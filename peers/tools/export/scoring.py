@@ -4,18 +4,19 @@ The loss is that of `model(ids, labels=ids)` in transformers, without the router
 text comes in *windows*, sequences that the model reads at once (`held_out.py`). Both models use the same `LoadedModel`,
 one after the other.
 
-In the names of tensors, L is the number of tokens in a window, and V the size of the vocabulary.
+In the names of tensors, B is the number of windows in a batch, L their length, and V the size of the vocabulary.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
 
-from peers.data.masks import ids_of, is_target
+from peers.data.masks import NO_TARGET, ids_of, is_target
 from peers.machine.device import compute_device
 from peers.models.loss import IGNORED
 from peers.tools.export.held_out import HeldOut
@@ -46,17 +47,36 @@ def score_text(model: torch.nn.Module, text: HeldOut, on_progress: Callable[[int
     tokens_done = 0
     device = compute_device(model)
     with torch.no_grad():
-        for window in text.windows:
+        for tokens_BL in _batches(text):
             on_progress(tokens_done)
-            ids_L = ids_of(torch.tensor(window)).to(device)
-            is_scored_L = is_target(torch.tensor(window[1:])).to(device)
-            logits_LV = model(input_ids=ids_L[None], use_cache=False).logits[0]
-            targets_L = ids_L[1:].masked_fill(~is_scored_L, IGNORED)
-            nats += float(functional.cross_entropy(logits_LV[:-1].float(), targets_L, reduction="sum"))
-            tokens_done += int(is_scored_L.sum())
+            ids_BL = ids_of(tokens_BL).to(device)
+            # Each position predicts the next token. The last one has none, so its target is ignored.
+            next_tokens_BL = functional.pad(tokens_BL[:, 1:], (0, 1), value=NO_TARGET)
+            is_scored_BL = is_target(next_tokens_BL)
+            targets_BL = ids_of(next_tokens_BL).masked_fill(~is_scored_BL, IGNORED).to(device)
+            logits_BLV = model(input_ids=ids_BL, use_cache=False).logits
+            nats += float(
+                functional.cross_entropy(logits_BLV.flatten(0, 1).float(), targets_BL.flatten(), reduction="sum")
+            )
+            tokens_done += int(is_scored_BL.sum())
     if not math.isfinite(nats):
         raise ModelError("the model's loss is not a finite number: its weights are broken, so take an earlier round")
     return Score(nats / text.tokens, nats / math.log(2) / text.bytes)
+
+
+def _batches(text: HeldOut) -> Iterator[torch.Tensor]:
+    """Yield windows of similar length as [B, L], in batches that need no more memory than one full window.
+
+    Every forward pass reads all the weights, which for a short conversation takes longer than the arithmetic. The
+    padding comes last, where a causal model cannot see it, so no attention mask is needed.
+    """
+    longest_first = sorted(text.windows, key=len, reverse=True)
+    start = 0
+    while start < len(longest_first):
+        batch_size = max(1, text.context // len(longest_first[start]))
+        windows = [torch.tensor(window) for window in longest_first[start : start + batch_size]]
+        yield pad_sequence(windows, batch_first=True, padding_value=NO_TARGET)
+        start += batch_size
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,8 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from peers.data.gather import DataFile
 from peers.models.chat_scoring import first_answers
 from peers.models.reading import reading_of
+from peers.tools.export.held_out import HeldOut
+from peers.tools.export.scoring import score_text
 from peers.training.held_out import make_vote_scorer
 from swarm.diloco.ranks import ALONE
 from tests.unit.peers.data.conversation_files import conversation_row, write_json_lines
@@ -72,6 +74,25 @@ def test_eval_scores_the_answers(model_folder: Path, text_folder: Path) -> None:
     assert scores["conversations"] == len(QUESTIONS_AND_ANSWERS)
     assert not scores["truncated"]
     assert any("have no answer: 1" in warning for warning in scores["warnings"])
+
+
+def test_short_windows_share_a_forward_pass_without_changing_the_loss(model_folder: Path) -> None:
+    model: Any = AutoModelForCausalLM.from_pretrained(model_folder, dtype=torch.float32)
+    windows = [list(range(1, length + 1)) for length in (3, 16, 8, 2, 7, 4, 3)]
+    tokens = sum(len(window) - 1 for window in windows)
+    expected_nats = 0.0
+    for window in windows:
+        ids = torch.tensor([window])
+        expected_nats += model(ids, labels=ids).loss.item() * (len(window) - 1)
+    batch_shapes: list[tuple[int, ...]] = []
+    model.get_input_embeddings().register_forward_pre_hook(lambda _, ids: batch_shapes.append(tuple(ids[0].shape)))
+    progress: list[int] = []
+
+    score = score_text(model, HeldOut(windows, context=16, tokens=tokens, bytes=tokens), progress.append)
+
+    assert score.loss == pytest.approx(expected_nats / tokens, abs=1e-5)
+    assert batch_shapes == [(1, 16), (2, 8), (4, 4)]
+    assert progress == [0, 15, 28]
 
 
 def test_eval_stops_inside_an_answer_at_its_limit(model_folder: Path, text_folder: Path) -> None:
