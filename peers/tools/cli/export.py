@@ -357,7 +357,12 @@ def sample(
     ] = None,
     max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Write at most this many tokens.")] = 128,
     temperature: Annotated[
-        float | None, typer.Option(min=0, metavar="T", help="Draw tokens at this temperature; else as the model says.")
+        float | None,
+        typer.Option(
+            min=0,
+            metavar="T",
+            help="Draw tokens at this temperature; else as the model says. If it does not, 0.8 for text and 0 in chat.",
+        ),
     ] = None,
     greedy: Annotated[bool, typer.Option("--greedy", help="Always take the likeliest token.")] = False,
     seed: Annotated[

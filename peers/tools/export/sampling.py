@@ -18,6 +18,9 @@ from peers.models.chatting import has_own_template
 from peers.tools.export.loading import LoadedModel
 from swarm.errors import ModelError, UsageError
 
+_DEFAULT_TEMPERATURE = 0.8
+"""For continuing text if the model's settings do not say how to decode."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Sampling:
@@ -70,7 +73,7 @@ def write_text(loaded: LoadedModel, prompt: str, sampling: Sampling, history: Se
             f"the prompt has {len(prompt_ids):,} tokens, and the model's context {context_length:,}: shorten it"
         )
 
-    settings = _decoding_settings(model, sampling.temperature)
+    settings = _decoding_settings(model.generation_config, sampling.temperature, is_chat=is_chat)
     stops: list[int | None] = [*stop_tokens(loaded.tokenizer, model.generation_config.eos_token_id)]
     if is_chat:
         # If the tokenizer has an older format, only transformers knows these two.
@@ -110,9 +113,12 @@ def should_chat(loaded: LoadedModel, wanted: bool | None) -> bool:
     return wanted
 
 
-def _decoding_settings(model: Any, temperature: float | None) -> dict[str, Any]:
+def _decoding_settings(config: Any, temperature: float | None, *, is_chat: bool) -> dict[str, Any]:
     if temperature is None:
-        return {"do_sample": bool(model.generation_config.do_sample)}
+        if is_chat or config.do_sample is not None or config.num_beams is not None:
+            return {"do_sample": bool(config.do_sample)}
+        # transformers would decode greedily, which makes a small base model repeat one line, often an empty one.
+        temperature = _DEFAULT_TEMPERATURE
     if temperature > 0:
         return {"do_sample": True, "temperature": temperature}
     return {"do_sample": False, "temperature": 1.0}

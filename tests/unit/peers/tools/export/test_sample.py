@@ -46,11 +46,31 @@ def test_a_state_folder_chats_with_the_settings_of_its_model(adopted_state: Path
     assert tokenizer.decode(sample["prompt_tokens"]) == "Q: Why? A:"
 
 
+@pytest.mark.parametrize(
+    ("settings", "mode", "is_greedy"),
+    [
+        pytest.param({}, "--plain", False, id="text without settings"),
+        pytest.param({}, "--chat", True, id="chat without settings"),
+        pytest.param({"do_sample": False}, "--plain", True, id="greedy settings"),
+        pytest.param({"num_beams": 2}, "--plain", True, id="beam search"),
+    ],
+)
+def test_text_is_sampled_unless_the_model_says_how_to_decode(
+    checkpoint: Path, tmp_path: Path, settings: dict[str, Any], mode: str, is_greedy: bool
+) -> None:
+    folder = shutil.copytree(checkpoint, tmp_path / "model")
+    (folder / "generation_config.json").write_text(json.dumps(settings))
+
+    sample = tapestry_json("sample", folder, "The river", mode, "--max-tokens", 2)
+
+    assert sample["greedy"] == is_greedy
+
+
 def test_byte_tokens_continue_up_to_the_context(byte_model_state: Path) -> None:
     prompt = "ü" * 60
     prompt_bytes = list(prompt.encode())
 
-    sample = tapestry_json("sample", byte_model_state, prompt)
+    sample = tapestry_json("sample", byte_model_state, prompt, "--greedy")
 
     assert sample["prompt_tokens"] == prompt_bytes
     assert len(sample["tokens"]) == BYTE_MODEL_CONTEXT - len(prompt_bytes)
