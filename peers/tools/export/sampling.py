@@ -18,7 +18,7 @@ from peers.models.chatting import has_own_template
 from peers.tools.export.loading import LoadedModel
 from swarm.errors import ModelError, UsageError
 
-_DEFAULT_TEMPERATURE = 0.8
+_DEFAULT_TEMPERATURE = 1.0
 """For continuing text if the model's settings do not say how to decode."""
 
 
