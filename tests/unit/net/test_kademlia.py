@@ -510,27 +510,34 @@ async def start_node_in_a_thread(contact: Node) -> AsyncIterator[PeerId]:
 async def test_node_can_still_send_requests_after_its_process_was_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
     """When the process wakes up, the answer to a ping and its timeout are both due at once."""
     answer_ping = DHTProtocol.rpc_ping
+    was_asked, may_answer = threading.Event(), threading.Event()
+    may_answer.set()
 
     @functools.wraps(answer_ping)
-    async def answer_ping_slowly(self: DHTProtocol, request: object, context: object) -> object:
-        await asyncio.sleep(0.1)
+    async def answer_ping_when_allowed(self: DHTProtocol, request: object, context: object) -> object:
+        was_asked.set()
+        await asyncio.to_thread(may_answer.wait, 30)
         return await answer_ping(self, request, context)
 
     async def wait_for_as_in_python_3_12(work: Awaitable[object], timeout: float | None) -> object:
         async with asyncio.timeout(timeout):
             return await work
 
-    monkeypatch.setattr(DHTProtocol, "rpc_ping", answer_ping_slowly)
+    monkeypatch.setattr(DHTProtocol, "rpc_ping", answer_ping_when_allowed)
     monkeypatch.setattr(asyncio, "wait_for", wait_for_as_in_python_3_12)
-    monkeypatch.setattr(node_module, "_ANSWER_LIMIT_S", 0.4)
+    monkeypatch.setattr(node_module, "_ANSWER_LIMIT_S", 1.0)
 
     async with start_nodes(1) as (node,), start_node_in_a_thread(node) as other_peer:
         sender = await KademliaNode.start(node.daemon, "another run", accept_all, is_dialable=False)
         assert await sender.ping(other_peer)
 
+        was_asked.clear()
+        may_answer.clear()
         pending_ping = asyncio.create_task(sender.ping(other_peer))
-        await asyncio.sleep(0.05)
-        time.sleep(0.6)  # noqa: ASYNC251 - this freezes the event loop for longer than the timeout
+        assert await asyncio.to_thread(was_asked.wait, 30)
+
+        may_answer.set()  # nothing is awaited from here to the freeze, so the answer cannot be read before it
+        time.sleep(1.2)  # noqa: ASYNC251 - this freezes the event loop for longer than the timeout
 
         assert await pending_ping is None
         assert await sender.ping(other_peer)
