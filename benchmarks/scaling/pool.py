@@ -29,6 +29,7 @@ from benchmarks.harness import ProgressLog
 from peers.machine.device import is_out_of_memory
 from swarm.errors import TapestryError
 from swarm.node.lifecycle.heap import keep_freed_chunks
+from swarm.platform.machine import allowed_cores
 
 _KEPT_BYTES = 2**30
 """How much freed memory a training's process keeps for reuse, instead of returning it to the system."""
@@ -83,7 +84,7 @@ class Pool:
         """Create the pool. By default it caches nothing on disk, and has one process for each processor."""
         self._say = notify
         self._folder = cache_folder
-        processes = processes or len(os.sched_getaffinity(0))
+        processes = processes or allowed_cores()
         self._executor = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_process)
         self._requests: dict[Job, asyncio.Future[Trained]] = {}
         self.trained: list[Trained] = []

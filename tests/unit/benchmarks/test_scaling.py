@@ -288,6 +288,18 @@ def test_cache_key_covers_the_source_modules_that_decide_a_result() -> None:
         pool._digest("swarm.vector.gone")
 
 
+def test_the_pool_counts_cores_on_systems_without_processor_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes: list[int] = []
+    monkeypatch.setattr(pool, "ProcessPoolExecutor", lambda processes, *_: sizes.append(processes))
+    monkeypatch.setattr("sys.platform", "darwin")
+    monkeypatch.delattr("os.sched_getaffinity", raising=False)
+    monkeypatch.setattr("os.cpu_count", lambda: 7)
+
+    pool.Pool(print)
+
+    assert sizes == [7]
+
+
 @pytest.fixture
 def toy_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes the command train a toy model on made-up text, in this process."""
