@@ -525,7 +525,7 @@ async def test_node_can_still_send_requests_after_its_process_was_frozen(monkeyp
 
     monkeypatch.setattr(DHTProtocol, "rpc_ping", answer_ping_when_allowed)
     monkeypatch.setattr(asyncio, "wait_for", wait_for_as_in_python_3_12)
-    monkeypatch.setattr(node_module, "_ANSWER_LIMIT_S", 1.0)
+    monkeypatch.setattr(node_module, "_ANSWER_LIMIT_S", 0.4)
 
     async with start_nodes(1) as (node,), start_node_in_a_thread(node) as other_peer:
         sender = await KademliaNode.start(node.daemon, "another run", accept_all, is_dialable=False)
@@ -537,7 +537,7 @@ async def test_node_can_still_send_requests_after_its_process_was_frozen(monkeyp
         assert await asyncio.to_thread(was_asked.wait, 30)
 
         may_answer.set()  # nothing is awaited from here to the freeze, so the answer cannot be read before it
-        time.sleep(1.2)  # noqa: ASYNC251 - this freezes the event loop for longer than the timeout
+        time.sleep(0.6)  # noqa: ASYNC251 - this freezes the event loop for longer than the timeout
 
         assert await pending_ping is None
         assert await sender.ping(other_peer)
