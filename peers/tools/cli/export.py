@@ -361,7 +361,7 @@ def sample(
         typer.Option(
             min=0,
             metavar="T",
-            help="Draw tokens at this temperature; else as the model says. If it does not, 1 for text and 0 in chat.",
+            help="Sample at this temperature. The default is the model's own, or else 1 for text and 0 for chat.",
         ),
     ] = None,
     greedy: Annotated[bool, typer.Option("--greedy", help="Always take the likeliest token.")] = False,

@@ -115,7 +115,8 @@ def should_chat(loaded: LoadedModel, wanted: bool | None) -> bool:
 
 def _decoding_settings(config: Any, temperature: float | None, *, is_chat: bool) -> dict[str, Any]:
     if temperature is None:
-        if is_chat or config.do_sample is not None or config.num_beams is not None:
+        has_decoding_strategy = config.do_sample is not None or config.num_beams is not None
+        if is_chat or has_decoding_strategy:
             return {"do_sample": bool(config.do_sample)}
         # transformers would decode greedily, which makes a small base model repeat one line, often an empty one.
         temperature = _DEFAULT_TEMPERATURE
