@@ -213,6 +213,7 @@ def _print_folder_export(
     from peers.models.card import scores_notice
     from peers.models.files import CARD_NAME, licence_in
     from peers.provenance.withdrawn import AFFECTED_NOTICE, is_affected
+    from peers.tools.export.local_model import AFFECTED_BY_CARD
     from peers.tools.lineage.notices import records_notice, withdrawal_fields
 
     out = request.out
@@ -237,7 +238,7 @@ def _print_folder_export(
         lines.append("It is marked as private, so that no run adopts it.")
     lines += model.notices
     if document["affected"] and model.manifest is None and not is_affected(model.withdrawals):
-        lines.append(f"Its card says that it {AFFECTED_NOTICE}.")
+        lines.append(AFFECTED_BY_CARD)
     lines += [*scores_notice(out), *records_notice(out)]
     print_result(document, "\n".join([*map(printable, lines), *_next_step_lines(request)]), as_json=as_json)
 

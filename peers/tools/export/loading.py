@@ -33,6 +33,7 @@ from peers.models.weights import (
 from peers.provenance.mark import BUILD_MANIFEST_NAME, MODEL_FOLDER
 from peers.provenance.withdrawn import is_affected
 from peers.tools.export.best_round import RoundChoice, choose_best
+from peers.tools.export.local_model import withdrawal_warnings
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, read_run_from_charter
 from peers.tools.lineage.notices import withdrawal_lines
@@ -75,6 +76,8 @@ def open_model(argument: str, round_number: RoundChoice, fetcher: BaseFetcher) -
     else:
         fetcher.report("loading the model")
         loaded = open_folder(argument)
+        for line in withdrawal_warnings(loaded.tokenizer):  # the tokenizer's folder is also the model's
+            fetcher.warn(line)
     loaded.model.eval()
 
     has_byte_tokens = loaded.run is not None and not loaded.run.charter.model.tokenizer_digest

@@ -2,25 +2,25 @@
 
 Unlike a Shared Base from a run, neither is proved by signed records. A build's weights are compared with its own
 manifest, and any other folder is taken as it is. What must not get lost in an export is that a model is private, and
-that withdrawn data affects it.
+that withdrawn data affects it. `tapestry sample` and `tapestry eval` warn of the latter in the same words.
 """
 
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
 
 from peers.data.digests import require_digest
 from peers.models.card import CHARTER_COPY, CardPosition, read_card_position
-from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME
+from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, CARD_NAME
 from peers.models.hub import CONFIG_NAME, has_weights
 from peers.models.locate import resolve
 from peers.provenance.mark import BUILD_MANIFEST_NAME, MODEL_FOLDER, is_sovereign
-from peers.provenance.withdrawn import AFFECTED_NOTICE, AssessedWithdrawal
+from peers.provenance.withdrawn import AFFECTED_NOTICE, AssessedWithdrawal, is_affected
 from peers.tools.build.folder import BuildError, lock_build, recover_manifest
-from peers.tools.build.manifest import WORK_FOLDER, BuildManifest
+from peers.tools.build.manifest import WORK_FOLDER, BuildManifest, read_manifest
 from peers.tools.build.withdrawals import (
     build_withdrawal_lines,
     find_state_folder,
@@ -34,9 +34,11 @@ from peers.tools.lineage.withdrawal_evidence import collect_evidence, read_evide
 from swarm.chain.run import Run
 from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.storage.disk import read_file
 from swarm.storage.shared_base import EXPORT
 from swarm.text.escaping import shell_word
 
+AFFECTED_BY_CARD = f"Its card says that it {AFFECTED_NOTICE}."
 _UNSTATED = "Its member has withdrawn data without a statement in the run's records, so this model may be affected."
 
 
@@ -110,6 +112,28 @@ def open_local_model(path: Path) -> Generator[LocalModel]:
         yield _read_build(build)
 
 
+def withdrawal_warnings(folder: Path) -> list[str]:
+    """Return what an export would say if withdrawn data may affect the model in a folder, or the build that it is in.
+
+    Unlike `open_local_model`, this locks and refuses nothing, so that a build can be tried while a stage is training.
+    """
+    parent = folder.resolve().parent
+    try:
+        if (parent / BUILD_MANIFEST_NAME).is_file():
+            model = _assess_build(parent, read_manifest(parent))
+        else:
+            model = _assess_folder(folder)
+        card = read_file(folder / CARD_NAME) or b""
+    except (TapestryError, OSError) as error:
+        return [f"it is not known whether withdrawn data affects this model ({error})"]
+
+    if is_affected(model.withdrawals) or model.card_notices:
+        return [*model.warnings, *model.notices]
+    if AFFECTED_NOTICE.encode() in card:
+        return [*model.warnings, AFFECTED_BY_CARD]
+    return list(model.warnings)
+
+
 def _find_build(path: Path) -> Path | None:
     """Return the build that a path names, itself or by its model folder. Raises UsageError for its other folders."""
     if (path / BUILD_MANIFEST_NAME).is_file():
@@ -139,7 +163,13 @@ def _read_build(build: Path) -> LocalModel:
     last_stage = manifest.result.stage
     unfinished = [f"stage {path.name} is unfinished" for path in (build / WORK_FOLDER).glob(f"{last_stage + 1}-*")]
     warnings = [f"{cause}, so the model ends with stage {last_stage}" for cause in refusals or unfinished]
+    model = _assess_build(build, manifest)
+    return replace(model, warnings=(*warnings, *model.warnings))
 
+
+def _assess_build(build: Path, manifest: BuildManifest) -> LocalModel:
+    """Return a build's model with the withdrawals that its manifest and its state folder know."""
+    warnings: list[str] = []
     state = find_state_folder(manifest)
     try:
         manifest = with_withdrawals_of(manifest, state or Path(manifest.base.checkpoint))
@@ -165,12 +195,21 @@ def _read_build(build: Path) -> LocalModel:
 
 def _read_folder(path: Path) -> LocalModel:
     folder = resolve(path).folder
-    parent = folder.resolve().parent
-    state = parent if (parent / CHARTER_NAME).is_file() else None
+    state = _state_folder_of(folder)
     if state is not None and folder.resolve().name == EXPORT:  # it has no card, and a running peer replaces it
         raise UsageError(f"{path} is a peer's working copy: give its state folder, {shell_word(state)}")
     _require_model(folder)
+    return _assess_folder(folder)
 
+
+def _state_folder_of(folder: Path) -> Path | None:
+    parent = folder.resolve().parent
+    return parent if (parent / CHARTER_NAME).is_file() else None
+
+
+def _assess_folder(folder: Path) -> LocalModel:
+    """Return a folder's model with the withdrawals that its records, and the state folder that it is in, know."""
+    state = _state_folder_of(folder)
     position = read_card_position(folder)
     run = None
     if (folder / CHARTER_COPY).is_file():
