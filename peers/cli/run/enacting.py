@@ -16,8 +16,9 @@ from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.faults import describe_faults, fault_tolerance, max_faults
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.restart import SignedRestart
+from swarm.charter.rules import SECURE_MEMBERS
 from swarm.compat.charters import check_needs_change, with_raised_needs
 from swarm.errors import CharterError, StateError
 from swarm.governance.expulsion import describe_consequences
@@ -67,7 +68,37 @@ def describe_documents(documents: Sequence[proposal.Document], rules: Rules) -> 
             changes = {change.key: {"old": change.old, "new": change.new} for change in changes_of(document, rules)}
             outcome.add(epoch=document.amendment.epoch, changes=changes)
             outcome.add(*_describe_new_faults(document.amendment.charter, rules))
+            stop = describe_training_stop(document.amendment.charter, rules)
+            if stop:
+                outcome.add(f"warning: {stop}")
     return outcome
+
+
+def describe_training_stop(amended: Charter, rules: Rules) -> str:
+    """Explain why a second region would stop a run that can train now, and what works instead. Otherwise return "".
+
+    A charter does not say where its members are, so this takes new members to be in the new region.
+    """
+    from swarm.chain.run import Run
+    from swarm.chain.token_weights import min_training_members
+
+    charter = rules.charter
+    if len(charter.regions) > 1:
+        return ""  # The rule for borders applies already.
+    members = len(rules.active_members) + (1 if charter.admits_volunteers else 0)
+    has_too_few_to_mask = isinstance(charter.aggregation, SecureSum) and members < SECURE_MEMBERS
+    if has_too_few_to_mask or members < min_training_members(charter):
+        return ""
+
+    newcomers = {member.key for member in amended.members} - {member.key for member in charter.members}
+    needed = Run(amended).min_members
+    if max(members, len(newcomers)) >= needed:
+        return ""
+    return (
+        f"a second region would stop all training, because updates then count only from regions with {needed} members, "
+        f"and none would have that many. First invite {needed - members} more in {' or '.join(charter.jurisdictions)}, "
+        "or export the model and adopt it in a new run that has all countries in one --region"
+    )
 
 
 def _describe_new_faults(amended: Charter, rules: Rules) -> list[str]:

@@ -9,7 +9,7 @@ import typer
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_message
 from peers.cli.run.access import InviteArgument, KeyOption, find_access, split_last_argument
-from peers.cli.run.enacting import fetch_steering, open_steering
+from peers.cli.run.enacting import describe_training_stop, fetch_steering, open_steering
 from peers.cli.run.visit import Outcome, Visit, YesFlag, check_member, fetch_board, should_ask, visit_run
 from swarm.charter import proposal
 from swarm.charter.checks import fold_name
@@ -67,7 +67,11 @@ async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) 
             "`found --member` founds a run of several members"
         )
     ticket = ticket_of(secret).peer_id
-    admission_amendment(rules, name, country, ticket)  # This refuses now what the members could not sign later.
+    # This refuses now what the members could not sign later.
+    admission = admission_amendment(rules, name, country, ticket)
+    stop = describe_training_stop(admission.amendment.charter, rules)
+    if stop:
+        raise CharterError(f"{name} is not invited: {country} is outside the run's region, and {stop}")
 
     # A member that has left may be invited again under its name. The invitation then names the key that it replaces.
     former_keys = [member.key for member in charter.members if fold_name(member.name) == fold_name(name)]

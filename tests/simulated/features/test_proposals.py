@@ -16,9 +16,11 @@ from peers.cli.run import members, sign
 from peers.cli.run.set_ import SetOptions
 from peers.cli.run.visit import Outcome, check_founder
 from swarm import events
+from swarm.charter import proposal
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Mean, SecureSum
 from swarm.errors import CharterError, StateError, UsageError
+from swarm.governance.invitations import admission_amendment
 from swarm.node import proposals
 from swarm.versioning import serialization
 from tests.charters import consortium_charter
@@ -73,8 +75,52 @@ async def run_leave(sim: Simulation, *, member: int) -> Outcome:
     return await run_as_member(sim, members.leave_run, member=member)
 
 
-async def run_invite(sim: Simulation, name: str) -> Outcome:
-    return await run_as_member(sim, partial(members.post_invitation, name, "DE", bytes(16)))
+async def run_invite(sim: Simulation, name: str, country: str = "DE") -> Outcome:
+    return await run_as_member(sim, partial(members.post_invitation, name, country, bytes(16)))
+
+
+async def admit_from_france(sim: Simulation, folder: Path) -> Outcome:
+    """Let all members sign the admission of one from outside their region. Return the first signer's outcome."""
+    admission = admission_amendment(round_context(sim, 0).run.rules, "lyon", "FR", MEMBER_KEYS[9].peer_id)
+    file = folder / "admission.json"
+    file.write_bytes(proposal.encode(admission))
+    outcomes = [await run_sign_file(sim, file, member=member) for member in sim.peers]
+    assert outcomes[-1].fields["in_force"]
+    return outcomes[0]
+
+
+def test_run_of_two_refuses_to_invite_into_a_second_region_and_warns_signers(tmp_path: Path) -> None:
+    async def main() -> None:
+        sim = await start_members(consortium_charter(genesis=2, members=2, elements=ONE_CHUNK))
+        await sim.until_round(1)
+
+        with pytest.raises(CharterError, match=r"would stop all training.* First invite 1 more in DE"):
+            await run_invite(sim, "lyon", "FR")
+        await run_invite(sim, "bonn")
+        await wait_until_all_show(sim, "bonn in Germany is invited")
+        assert "lyon" not in str(sim.peers[0].events_of(events.MembersAwaited))
+
+        signed = await admit_from_france(sim, tmp_path)
+        assert "warning: a second region would stop all training" in str(signed.lines)
+        last_round = sim.committed(0)
+        await asyncio.sleep(120)
+        assert not any(sim.decided(0, number).averaged for number in range(last_round + 1, sim.committed(0) + 1))
+
+    run_virtual(main())
+
+
+def test_three_members_of_one_region_train_on_beside_a_second_region(tmp_path: Path) -> None:
+    async def main() -> None:
+        sim = await start_members(THREE_MEMBERS)
+        await sim.until_round(1)
+
+        assert "FR becomes a new region" in str((await run_invite(sim, "lyon", "FR")).lines)
+        assert "stop all training" not in str((await admit_from_france(sim, tmp_path)).lines)
+
+        await run_more_rounds(sim, 2)
+        assert counted_peers(sim, 0) == {0, 1, 2}
+
+    run_virtual(main())
 
 
 @pytest.mark.timeout(3600)
