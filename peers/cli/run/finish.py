@@ -118,7 +118,7 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
 
     # If the run provides its peers' text, one more round without updates measures the final model's held-out loss.
     curve = steering.curve() if charter.data.main_corpora else None
-    is_scored = bool(charter.data.main_corpora and scoring_rounds(charter))
+    is_scored = _has_recorded_corpus(rules) and bool(scoring_rounds(charter))
     scoring_wait_s = 0
     if is_scored:
         final_rounds += 1
@@ -155,6 +155,21 @@ async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outc
 
 def _unchanged(rules: Rules) -> Outcome:
     return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
+
+
+def _has_recorded_corpus(rules: Rules) -> bool:
+    """Return whether peers can train on the run's text, and that includes the corpus whose loss the records state.
+
+    That is the founding charter's corpus with the largest share (`swarm.node.run_files`), and never one added later.
+    """
+    founding = rules
+    while founding.previous is not None:
+        founding = founding.previous
+    recorded = max(founding.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
+    data = rules.charter.data
+    if recorded is None or not data.main_corpora:
+        return False
+    return any(corpus.digest == recorded.digest for corpus in data.corpora)
 
 
 def _waking_s(steering: "Steering") -> int:

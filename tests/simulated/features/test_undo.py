@@ -5,6 +5,7 @@ of the final model. Peer 0 is the run's server, and a round length of 0 means th
 """
 
 import asyncio
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -15,6 +16,7 @@ from peers.cli.bootstrap import notices
 from peers.cli.run.set_ import SetOptions
 from peers.running.messages import describe_event
 from swarm import events
+from swarm.charter import proposal
 from swarm.charter.manifest import Charter, Data
 from swarm.charter.needs import with_needs
 from swarm.node.training.updates import UpdateTracker
@@ -232,6 +234,23 @@ def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
         assert sim.decided(0, final_model_round).averaged
         await sim.finish()
         assert not sim.errors
+
+    run_virtual(main())
+
+
+def test_finish_promises_no_score_on_a_corpus_that_was_added_later(tmp_path: Path) -> None:
+    async def main() -> None:
+        without_text = change_charter(public_charter(), data=Data())
+        sim = await start_timed_run(trainers=1, rounds=1, charter=without_text)
+        rules = round_context(sim, 0).run.rules
+        file = tmp_path / "corpus.json"
+        file.write_bytes(proposal.encode(proposal.next_epoch(rules, with_shared_text(rules.charter), "more text")))
+        assert (await run_sign_file(sim, file, member=0)).fields["in_force"]
+
+        outcome = await run_finish(sim, rounds=2)
+
+        assert outcome.fields["changes"] == {"run.final_rounds": {"old": 0, "new": 2}}
+        assert any(line.startswith("the final model gets no score") for line in outcome.lines)
 
     run_virtual(main())
 
