@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from bootstrap.node import BootstrapNode
 from peers.cli.bootstrap.admission import await_admission
 from peers.cli.bootstrap.announcer import InviteAnnouncer
-from peers.cli.bootstrap.draft import serve_draft
+from peers.cli.bootstrap.draft import open_draft, serve_draft
 from peers.cli.bootstrap.hook import Hook, parse_hook
 from peers.cli.bootstrap.log import ServerLog, print_line
 from peers.cli.bootstrap.notices import Notices
@@ -35,11 +35,10 @@ from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Corpus
 from swarm.charter.signing import verify_charter
-from swarm.clock import unix_s
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.uploading import HOSTED_NAME
 from swarm.errors import UsageError
-from swarm.governance.draft import Draft, is_draft
+from swarm.governance.draft import is_draft
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import parse_listen_address
@@ -98,6 +97,7 @@ def run_server(given: BootstrapOptions, final_model: FinalModel) -> None:
 
     was_draft = is_draft(node_files.charter)
     if was_draft:
+        _refuse_peer_options(given, settings)  # Only the members' peers vote, so this node will be a plain one.
         try:
             _collect_signatures(node_files.charter, given, settings)
         except KeyboardInterrupt:
@@ -167,11 +167,23 @@ def _join_as_second_server(given: BootstrapOptions, settings: _Settings) -> _Nod
     return _NodeFiles(charter=charter, state=state, passport=passport)
 
 
+def _refuse_peer_options(given: BootstrapOptions, settings: _Settings) -> None:
+    """Raise a UsageError for an option that a plain node cannot follow."""
+    peer_only_options = {
+        "--join": bool(given.join),
+        "--hook": bool(given.hook),
+        "--checkpoint-disk": settings.checkpoint_bytes is not None,
+    }
+    for flag, is_given in peer_only_options.items():
+        if is_given:
+            raise UsageError(f"{flag} is for an auxiliary peer, and this node only lets peers in: leave it out")
+
+
 def _collect_signatures(charter: Path, given: BootstrapOptions, settings: _Settings) -> None:
     """Serve a draft until all its members have signed it, which makes it a charter."""
     key_file = given.identity or charter.with_name(paths.BOOTSTRAP_KEY_NAME)
     with StateLock(charter.parent), tolerate_closed_output(), interrupt_on_signals():
-        draft = Draft(charter, unix_s, given.reinvite, given.without)
+        draft = open_draft(charter, given.reinvite, given.without)
         network = open_network(
             key_file, [settings.address], print_line, outside=settings.announced, forward_port=given.forward_port
         )
@@ -217,15 +229,7 @@ class _Server:
 
     def serve_as_plain_node(self) -> None:
         """Let peers in and serve the run's files, without taking part in its rounds."""
-        peer_only_options = {
-            "--join": bool(self._given.join),
-            "--hook": bool(self._given.hook),
-            "--checkpoint-disk": self._settings.checkpoint_bytes is not None,
-        }
-        for flag, is_given in peer_only_options.items():
-            if is_given:
-                raise UsageError(f"{flag} is for an auxiliary peer, and this node only lets peers in: leave it out")
-
+        _refuse_peer_options(self._given, self._settings)
         corpora, announcer = self._prepare_served_files(is_peer=False)
         node = BootstrapNode(
             charter=self._charter_file,
