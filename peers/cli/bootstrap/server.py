@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from bootstrap.node import BootstrapNode
 from peers.cli.bootstrap.admission import await_admission
 from peers.cli.bootstrap.announcer import InviteAnnouncer
-from peers.cli.bootstrap.draft import open_draft, serve_draft
+from peers.cli.bootstrap.draft import serve_draft
 from peers.cli.bootstrap.hook import Hook, parse_hook
 from peers.cli.bootstrap.log import ServerLog, print_line
 from peers.cli.bootstrap.notices import Notices
@@ -35,10 +35,11 @@ from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Corpus
 from swarm.charter.signing import verify_charter
+from swarm.clock import unix_s
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.uploading import HOSTED_NAME
 from swarm.errors import UsageError
-from swarm.governance.draft import is_draft
+from swarm.governance.draft import Draft, is_draft
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import parse_listen_address
@@ -183,7 +184,7 @@ def _collect_signatures(charter: Path, given: BootstrapOptions, settings: _Setti
     """Serve a draft until all its members have signed it, which makes it a charter."""
     key_file = given.identity or charter.with_name(paths.BOOTSTRAP_KEY_NAME)
     with StateLock(charter.parent), tolerate_closed_output(), interrupt_on_signals():
-        draft = open_draft(charter, given.reinvite, given.without)
+        draft = Draft(charter, unix_s, given.reinvite, given.without)
         network = open_network(
             key_file, [settings.address], print_line, outside=settings.announced, forward_port=given.forward_port
         )

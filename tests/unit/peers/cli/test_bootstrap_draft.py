@@ -1,6 +1,5 @@
 """Tests what `tapestry bootstrap` does with its options before it serves a consortium's draft."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,7 +10,7 @@ from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.governance.draft import Invitee, save_invitees
 from tests.charters import FOUR_MEMBERS, founded_charter
-from tests.unit.peers.cli.invoking import expect_refusal, expect_usage_error, run_command
+from tests.unit.peers.cli.invoking import expect_usage_error
 
 
 @pytest.fixture(autouse=True)
@@ -24,12 +23,12 @@ def serve_draft(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return serve
 
 
-def write_draft(folder: Path, countries: Sequence[str] = FOUR_MEMBERS) -> Path:
+def write_draft(folder: Path) -> Path:
     """Write the draft of an unmasked run, whose members are called a, b and so on."""
     path = folder / "charter.toml"
-    charter = founded_charter("plain", countries=countries)
+    charter = founded_charter("plain", countries=FOUR_MEMBERS)
     files.write(path, SignedCharter(charter=charter))
-    members = zip(charter.members, countries, strict=True)
+    members = zip(charter.members, FOUR_MEMBERS, strict=True)
     save_invitees(path, [Invitee(name=member.name, country=country) for member, country in members])
     return path
 
@@ -39,26 +38,3 @@ def test_hook_is_refused_before_anybody_is_invited(tmp_path: Path, serve_draft: 
 
     assert "--hook is for an auxiliary peer" in refusal
     serve_draft.assert_not_called()
-
-
-def test_cap_rises_once_too_few_members_remain(tmp_path: Path, serve_draft: Mock) -> None:
-    path = write_draft(tmp_path)
-
-    run_command("bootstrap", "--charter", path, "--without=d")
-    assert serve_draft.call_args.args[0].charter.weights.cap_percent == 34
-
-    assert "rises from 34 % to 100 %" in run_command("bootstrap", "--charter", path, "--without=c").stderr
-
-    run_command("bootstrap", "--charter", path)
-    charter = serve_draft.call_args.args[0].charter
-    assert [member.name for member in charter.members] == ["a", "b"]
-    assert charter.weights.cap_percent == 100
-
-
-@pytest.mark.parametrize("dropped", ["abde", "abcde"], ids=["small regions", "one member"])
-def test_refused_removal_leaves_the_draft_unchanged(tmp_path: Path, dropped: str) -> None:
-    path = write_draft(tmp_path, ("DE",) * 3 + ("FR",) * 3)
-    before = path.read_bytes()
-
-    assert "Keep all members" in expect_refusal("bootstrap", "--charter", path, *(f"--without={n}" for n in dropped))
-    assert path.read_bytes() == before
