@@ -23,6 +23,7 @@ from swarm.storage.disk import replace_file
 from swarm.text import display_names
 
 _LIMITS = "limits: --monthly-gb, --hours"
+_GATEWAY_LIMITS = "limit: --upload-limit"
 
 
 def report_disk_wear(charter: Charter, planned: PlannedPeer, screen: Screen) -> None:
@@ -93,12 +94,13 @@ def ask_for_consent(
         written = format_size(wear.file_bytes_per_day(needs, round_s))
         drawbacks.append(f"write up to {written} a day to this disk")
 
+    limits = _GATEWAY_LIMITS if options.cluster else _LIMITS
     if drawbacks:
-        question = f"Take part ({_LIMITS}), and {' and '.join(drawbacks)}?"
+        question = f"Take part ({limits}), and {' and '.join(drawbacks)}?"
     elif screen.is_detailed:
-        question = f"Take part ({_LIMITS})?"
+        question = f"Take part ({limits})?"
     else:
-        question = f"Take part ({_LIMITS}; details: --verbose)?"
+        question = f"Take part ({limits}; details: --verbose)?"
     default = is_useful and not drawbacks
     if missing and screen.can_ask and not typer.confirm(question, default=default, err=options.as_json):
         raise typer.Exit
@@ -126,9 +128,11 @@ def describe_public_data(options: PeerOptions, peer_id: str, country: str) -> st
     name = parse_display_name(options.name)
     if name is None:
         name = display_names.read_stored_name(options.folder)
-    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {peer_id[-display_names.SHORT_ID_LENGTH :]}"
+    short_id = peer_id[-display_names.SHORT_ID_LENGTH :]
 
     if country == UNNAMED_JURISDICTION:
         country = "none"
     which_country = f" ({country})" if country else ""
-    return f"Public: your IP address, country{which_country}, work done and {who}."
+    if name:  # Fewer words keep the line below 80 columns.
+        return f'Public: IP address, country{which_country}, work, id {short_id}, name "{clip_to_width(name, 16)}".'
+    return f"Public: your IP address, country{which_country}, work done and id {short_id}."

@@ -91,7 +91,7 @@ def test_volunteers_who_take_turns_train_one_model(run: FoundedRun) -> None:
     bo = run.train("bo", "--name", "attic <pc>", "--jurisdiction", "Brazil")
     bo.wait_for(events.FirstCounted)
     wait_for("bo's name at the server", lambda: any(name.author == bo.id for name in load_names(server.state)))
-    assert 'work done and name "attic <pc>"' in bo.stdout
+    assert f'id {bo.id[-8:]}, name "attic <pc>"' in bo.stdout
     assert bo.events_of(events.StateReady)[0].round >= ada.round > 0
     assert bo.end(signal.SIGTERM) == 0, bo.stderr
 

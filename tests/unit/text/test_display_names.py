@@ -114,7 +114,7 @@ def test_join_says_what_becomes_public(tmp_path: Path) -> None:
     with_stored_name = consent.describe_public_data(PeerOptions(state=tmp_path), id_of(0), "DE")
     with_name_withdrawn = consent.describe_public_data(PeerOptions(state=tmp_path, name=""), id_of(0), "DE")
 
-    assert 'name "attic"' in with_stored_name
+    assert with_stored_name.endswith(f'id {id_of(0)[-8:]}, name "attic".')
     assert with_name_withdrawn.endswith(f"id {id_of(0)[-8:]}.")
 
 

@@ -226,3 +226,11 @@ def test_a_trainer_without_a_sandbox_does_not_meet_a_policy_that_says_site() -> 
 
     with pytest.raises(UsageError, match='demands isolation "site"'):
         choose_level(cpu(), ranks=1, allowed=allowed, visible_paths=())
+
+
+def test_question_offers_only_a_limit_that_a_gateway_accepts(host: MembersMachine) -> None:
+    outcome = host.run(f"{INVITE} {GATEWAY_OPTIONS} --upload-limit 500", terminal_input="y\n")
+
+    assert "Take part (limit: --upload-limit" in outcome.stdout, outcome.stderr
+    (peer,) = host.started
+    assert peer.node.upload_bps == 500_000_000
