@@ -23,6 +23,7 @@ from peers.machine.fit import PlannedPeer, check_fit
 from peers.models.hub import has_weights
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor, withdrawals
+from peers.running.exposed_keys import warn_of_exposed_keys
 from peers.running.local_text import JobText, OwnText, read_local_text
 from peers.running.offline_rest import OfflineRest, ask_whether_rest_is_over
 from peers.running.options import PeerOptions, monthly_bytes
@@ -322,6 +323,8 @@ def _show_sandbox_and_omissions(
     """Show the sandbox and the omitted files. Call this before any question, as the answer may depend on it."""
     if not options.no_trainer:
         screen.show_sandbox(training.sandbox, has_text=text is not None)
+    if training.command:
+        screen.warn(warn_of_exposed_keys(options, training.command))
     if isinstance(text, OwnText) and text.selection.has_remarks:
         screen.show_data_selection(text.selection)
 

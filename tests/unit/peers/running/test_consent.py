@@ -340,3 +340,28 @@ def test_a_memory_mode_other_than_the_announced_one_is_shown_once(tmp_path: Path
         recorded.see(trainer_set_up(memory_mode))
 
     assert recorded.printed == "the trainer is now in streamed mode\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "other_key", "exposed_key"),
+    [
+        ("train.py", None, str(KEY_FILE)),
+        ("train.py", "state-member.key", "state-member.key"),
+        ("own/train.py", "own/run-founder.key", "own/run-founder.key"),
+        ("own/train.py", "state-member.key", None),
+    ],
+)
+def test_keys_that_a_script_can_read_are_named_before_the_question(
+    pc: MembersMachine, script: str, other_key: str | None, exposed_key: str | None
+) -> None:
+    Path("own").mkdir()
+    Path(script).touch()
+    if other_key:
+        Path(other_key).touch()
+
+    output = pc.run(f"{INVITE} {AMPLE_MEMORY} --trainer 'python {script}'", terminal_input="n\n").stdout
+
+    before_question = output[: output.index(QUESTION)]
+    assert ("can read secret keys" in before_question) == (exposed_key is not None)
+    if exposed_key:
+        assert str(Path(exposed_key).resolve()) in before_question
