@@ -304,8 +304,16 @@ def found(
             run = new_run.found_alone(folder, options, founder, progress.report, save_key_as=new_key_file)
 
     charter = run.charter
+    warnings = list(run.warnings)
+    if is_own_model and inner_steps and not round_seconds and charter.training.round_seconds:
+        remedy = "give --rounds" if invited else "use `tapestry charter new`"
+        warnings.append(
+            "--inner-steps does not set the length of these rounds, because they are timed (--round-seconds). "
+            f"For rounds of equal steps, {remedy}"
+        )
+
     people = report_draft(charter, run.options, invited) if invited else report_lone_founder(charter, key_file)
-    report = report_run(folder, charter, run.options, run.warnings, people, is_own_model=is_own_model)
+    report = report_run(folder, charter, run.options, warnings, people, is_own_model=is_own_model)
     lines = report.details if verbose else report.overview
     print_result(report.fields, "\n".join(lines), as_json=as_json)
 

@@ -271,3 +271,22 @@ def test_public_page_texts_are_signed_with_the_charter(tmp_path: Path, config: P
 )
 def test_a_bad_text_for_the_page_is_refused(tmp_path: Path, config: Path, option: str, text: str) -> None:
     assert option in expect_refusal(*found_argv(tmp_path / "run"), "--config", config, option, text)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [
+        ("--inner-steps 7", True),
+        ("--inner-steps 7 --member ada=DE --member bo=DE", True),
+        ("--inner-steps 7 --member ada=DE --member bo=DE --rounds 5", False),
+        ("--inner-steps 7 --mode gradient", False),
+        ("", False),
+    ],
+)
+def test_own_model_warns_if_inner_steps_do_not_end_its_rounds(tmp_path: Path, options: str, is_warned: bool) -> None:
+    weights = tmp_path / "net.safetensors"
+    save_file({"weight": np.ones(8, dtype=np.float32)}, weights)
+
+    output = tapestry("found", tmp_path / "run", "--name", "net", "--adopt", weights, *options.split())
+
+    assert ("warning: --inner-steps does not" in output) == is_warned
