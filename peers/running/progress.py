@@ -50,6 +50,9 @@ class RunState(NamedTuple):
         report = self.report
         if report.remaining_s is None or self.is_stalled:
             return None
+        # A run's first round is usually over before the trainers have started, so its few tokens show no pace.
+        if report.round <= 1 and report.planned_tokens and not report.last_round:
+            return None
         # A late round brings the end no nearer.
         return max(0.0, report.remaining_s - min(self.waited_s, report.round_s))
 
@@ -61,8 +64,13 @@ class RunState(NamedTuple):
         return self.share == 1 and not will_stop
 
     @property
+    def _expected_round_s(self) -> float:
+        """The open round's length, or 0 if it is unknown. A run's first round also waits for the trainers to start."""
+        return self.report.round_s if self.report.round else 0.0
+
+    @property
     def is_late(self) -> bool:
-        round_s = self.report.round_s
+        round_s = self._expected_round_s
         return round_s > 0 and self.waited_s > max(_LATE_FACTOR * round_s, round_s + _MIN_DELAY_S)
 
     def describe_plan(self) -> str:
@@ -98,7 +106,7 @@ class RunState(NamedTuple):
             return f"stalled: no round for {waited}"
         if report.is_resting:
             return ""
-        if not report.round_s:
+        if not self._expected_round_s:
             return f"this round: {waited} so far"
 
         expected = format_duration(max(1.0, report.round_s))

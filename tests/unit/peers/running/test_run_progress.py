@@ -63,6 +63,18 @@ def test_round_that_waits_for_this_peers_steps_is_late_but_not_stalled(tmp_path:
     assert "this round is late: 100 s so far, and 17 s were expected" in text
 
 
+def test_first_round_is_not_late_while_the_trainer_starts(tmp_path: Path) -> None:
+    text = display(tmp_path, replace(HEALTHY, round=0, tokens=0, round_s=2), seconds_ago=38)
+
+    assert "this round: 38 s so far\n" in text
+
+
+def test_time_left_is_not_estimated_from_the_short_first_round(tmp_path: Path) -> None:
+    after_one_step = replace(HEALTHY, round=1, tokens=1024, remaining_s=16_600)
+
+    assert "time left not known yet" in display(tmp_path, after_one_step)
+
+
 @pytest.mark.parametrize(("last_event", "seconds"), [(UPDATE, 100), (NO_QUORUM, 10)], ids=["silence", "known cause"])
 def test_stalled_run_shows_no_speed_and_no_time_left(last_event: events.AnyEvent, seconds: int, tmp_path: Path) -> None:
     history = (round_committed(4, THIS_PEER, OTHER_PEER), replace(HEALTHY, trainers=1), STEP, last_event)
