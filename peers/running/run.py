@@ -50,6 +50,7 @@ from swarm.node.lifecycle.signals import stop_on_signals
 from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.platform.files import remove_file
+from swarm.sandbox.levels import NONE
 from swarm.sandbox.start import TEMPORARY
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.worldwide import warn_of_worldwide_updates
@@ -323,7 +324,7 @@ def _show_sandbox_and_omissions(
     """Show the sandbox and the omitted files. Call this before any question, as the answer may depend on it."""
     if not options.no_trainer:
         screen.show_sandbox(training.sandbox, has_text=text is not None)
-    if training.command:
+    if training.command and training.sandbox.level != NONE:  # Without a sandbox, a script can read every file.
         screen.warn(warn_of_exposed_keys(options, training.command))
     if isinstance(text, OwnText) and text.selection.has_remarks:
         screen.show_data_selection(text.selection)

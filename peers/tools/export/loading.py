@@ -76,6 +76,7 @@ def open_model(argument: str, round_number: RoundChoice, fetcher: BaseFetcher) -
     else:
         fetcher.report("loading the model")
         loaded = open_folder(argument)
+        fetcher.report("checking the model for withdrawn data")
         for line in withdrawal_warnings(loaded.tokenizer):  # the tokenizer's folder is also the model's
             fetcher.warn(line)
     loaded.model.eval()

@@ -34,6 +34,7 @@ from peers.tools.lineage.withdrawal_evidence import collect_evidence, read_evide
 from swarm.chain.run import Run
 from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.disk import read_file
 from swarm.storage.shared_base import EXPORT
 from swarm.text.escaping import shell_word
@@ -113,14 +114,17 @@ def open_local_model(path: Path) -> Generator[LocalModel]:
 
 
 def withdrawal_warnings(folder: Path) -> list[str]:
-    """Return what an export would say if withdrawn data may affect the model in a folder, or the build that it is in.
+    """Return warnings if withdrawn data is known to affect the model in a folder, in the words of an export.
 
     Unlike `open_local_model`, this locks and refuses nothing, so that a build can be tried while a stage is training.
     """
-    parent = folder.resolve().parent
+    resolved = folder.resolve()
+    state = _state_folder_of(folder)
     try:
-        if (parent / BUILD_MANIFEST_NAME).is_file():
-            model = _assess_build(parent, read_manifest(parent))
+        if state is not None and resolved.name == EXPORT:
+            return _working_copy_warnings(state)
+        if resolved.name == MODEL_FOLDER and (resolved.parent / BUILD_MANIFEST_NAME).is_file():
+            model = _assess_build(resolved.parent, read_manifest(resolved.parent))
         else:
             model = _assess_folder(folder)
         card = read_file(folder / CARD_NAME) or b""
@@ -128,10 +132,17 @@ def withdrawal_warnings(folder: Path) -> list[str]:
         return [f"it is not known whether withdrawn data affects this model ({error})"]
 
     if is_affected(model.withdrawals) or model.card_notices:
-        return [*model.warnings, *model.notices]
+        return list(model.notices)
     if AFFECTED_NOTICE.encode() in card:
-        return [*model.warnings, AFFECTED_BY_CARD]
-    return list(model.warnings)
+        return [AFFECTED_BY_CARD]
+    return []
+
+
+def _working_copy_warnings(state: Path) -> list[str]:
+    """Warn of any withdrawal from the run, because a peer's working copy has no card that names its round."""
+    if not read_withdrawn(state) and collect_evidence(read_run(state, None), state) is None:
+        return []
+    return [f"data has been withdrawn from this run, and may affect this copy: give {shell_word(state)} instead"]
 
 
 def _find_build(path: Path) -> Path | None:

@@ -7,11 +7,14 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
+from peers.provenance.mark import BASE_FOLDER
 from peers.provenance.withdrawn import AFFECTED_NOTICE
 from peers.tools.build.folder import lock_build
+from peers.tools.export.local_model import withdrawal_warnings
 from peers.tools.export.write import export_final
 from peers.tools.lineage.withdrawal_evidence import EVIDENCE_NAME
 from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn
+from swarm.storage.shared_base import EXPORT
 from tests.command_line import tapestry
 from tests.unit.peers.tools.build.inputs import PRIVATE_NOTES
 from tests.unit.peers.tools.export.adopted_run import tapestry_json
@@ -53,6 +56,20 @@ def test_sample_warns_of_a_stage_on_withdrawn_data(byte_model_state: Path, tmp_p
     add_withdrawn(state, WithdrawnData(id="02" * 32, salt=b"", at=5.0, kind="dataset", name=PRIVATE_NOTES))
 
     assert "stage 1-cpt was trained on data that you have withdrawn since" in sample_warnings(build)
+    assert not withdrawal_warnings(build / BASE_FOLDER), "the base has not been through that stage"
+
+
+def test_clean_build_needs_no_state_folder(byte_model_state: Path, tmp_path: Path) -> None:
+    state = shutil.copytree(byte_model_state, tmp_path / "state")
+    build = add_stage(begin_build(tmp_path, state))
+    shutil.rmtree(state)
+
+    assert not sample_warnings(build)
+
+
+def test_working_copy_may_be_affected_once_data_is_withdrawn(withdrawn_run: WithdrawnRun) -> None:
+    assert not withdrawal_warnings(withdrawn_run.before / EXPORT)
+    assert "may affect this copy" in withdrawal_warnings(withdrawn_run.refused / EXPORT)[0]
 
 
 def test_sample_warns_of_a_withdrawal_after_the_final_model(withdrawn_run: WithdrawnRun, tmp_path: Path) -> None:
