@@ -97,7 +97,7 @@ def describe_training_stop(amended: Charter, rules: Rules) -> str:
     return (
         f"a second region would stop all training, because updates then count only from regions with {needed} members, "
         f"and none would have that many. First invite {needed - members} more in {' or '.join(charter.jurisdictions)}, "
-        "or export the model and adopt it in a new run that has all countries in one --region"
+        "or export the model and adopt it in a new run, with all countries in one `tapestry found --region`"
     )
 
 
