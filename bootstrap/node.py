@@ -277,7 +277,7 @@ class BootstrapNode:
 
     def _build_server(self, transport: AuditedTransport) -> Server:
         observer_service = ObserverService(
-            run=self._run,
+            run_now=lambda: self._run_now,
             gate=self._gate,
             head=lambda: self._witness.chain.position.round,
             load_record=self._witness.chain.record,

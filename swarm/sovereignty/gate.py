@@ -203,7 +203,7 @@ class Gate:
             update_N: Exactly the float32 numbers that will be encoded, including the residual.
             max_rms: The limit on the root mean square of each chunk.
             recipients: The region of each peer that would receive a chunk.
-            regions: All regions of the round, because sums that contain the update go to them.
+            regions: All regions of the run. Even one that misses this round fetches its mean later.
             basis: The attempt that the update is for (`permit.basis_of`), which is recorded with the decision.
             receipt: The trainer's privacy accounting, if it trains with differential privacy.
             masked_among: The number of distinct members, including this one, whose updates are summed under masks. It
@@ -340,13 +340,13 @@ class Gate:
             )
 
         # Local recipients are not enough if `min_contributors` is 1. An owner may then forward a sum that consists of
-        # this update alone, so every region of the round counts as a recipient.
+        # this update alone, so every region of the run counts as a recipient.
         other_regions = sorted(set(regions) - {self._region})
         if other_regions and self._min_contributors == 1 and self._label is not Label.OPEN:
             return self._deny(
                 Reason.LABEL_FORBIDS_CROSSING,
                 f"the data is labelled {self._label}, so its single update may not leave region {self._region}; under "
-                "min_contributors = 1 a sum of one may, and this round's members are also in "
+                "min_contributors = 1 a sum of one may, and the run also has members in "
                 f"{', '.join(other_regions)}",
             )
         return None

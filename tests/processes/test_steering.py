@@ -100,6 +100,27 @@ def test_founder_of_a_public_run_trusts_a_running_and_a_stopped_volunteer(cleanu
     assert run.train("bo").wait_for(events.NodeStarted).member == "founder"
 
 
+@LAB
+def test_closing_a_run_hides_its_rounds_from_strangers_until_it_is_opened(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = FoundedRun(tmp_path, cleanup)
+    server = run.bootstrap()
+    ada = run.train("ada")
+    ada.wait_for(events.FirstCounted)
+    server.wait_for_round(1)
+
+    def stranger_sees_rounds() -> bool:
+        return bool(run_json("watch", run.invite, "--once")["rounds"])
+
+    assert stranger_sees_rounds()
+
+    steer(run, "set", "--closed")
+    ada.end()
+    assert not stranger_sees_rounds()
+
+    steer(run, "set", "--open")
+    wait_for("the rounds to be shown again", stranger_sees_rounds)
+
+
 def pack_corpus(folder: Path, name: str, *options: object) -> Path:
     """Pack made-up text into the corpus `folder/name`."""
     data = write_labelled_text(folder / f"text-{name}", name)

@@ -467,7 +467,7 @@ class Node:
     ) -> Engine:
         self._status = PeerStatus(run, self._identity)
         observer_service = ObserverService(
-            run=run,
+            run_now=self._current_run,
             gate=gate,
             head=lambda: 0 if engine.ctx is None else engine.head.round,
             load_record=store.load_record,

@@ -153,7 +153,8 @@ class PeerStatus:
 class ObserverService:
     """The part of a node that answers observers."""
 
-    run: Run
+    run_now: Callable[[], Run]
+    """Returns the run under its current rules, because an amendment can open it to strangers or close it."""
     gate: Gate
     head: Callable[[], int]
     """Returns the newest round whose record is stored here."""
@@ -176,9 +177,8 @@ class ObserverService:
         """
         if not 0 <= request.first <= wire.MAX_ROUND:
             raise ProtocolError(f"there is no round {request.first}")
-        permit = self.gate.check_observation(
-            recipient=stream.remote, is_admitted=is_admitted, admission=self.run.charter.admission.kind
-        )
+        admission = self.run_now().charter.admission.kind
+        permit = self.gate.check_observation(recipient=stream.remote, is_admitted=is_admitted, admission=admission)
         if isinstance(permit, Denied):
             await stream.send(wire.Refusal(permit.code, permit.reason))
             return

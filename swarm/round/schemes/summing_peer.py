@@ -72,7 +72,7 @@ class SummingPeer:
             grid=self.replica.run.grid,
             max_rms=self.replica.run.charter.reduce.max_rms,
             recipients=recipients,
-            regions={participant.region for participant in roster.participants},
+            regions={region.name for region in self.replica.run.charter.regions},
             basis=basis_of(self.replica.head.state_digest, roster.ballot.term, roster.ballot.attempt),
             receipt=offer.receipt,
             masked_among=masked_among,

@@ -21,6 +21,9 @@ from swarm.charter.manifest import Region
 from swarm.identity.peer_id import PeerId
 from swarm.node.training import updates
 from swarm.round.outcome import Offer
+from swarm.sovereignty.gate import ActivePolicy
+from swarm.sovereignty.labels import Label
+from swarm.sovereignty.lattice import Restrictions
 from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.charters import consortium_charter
 from tests.governing import change_charter
@@ -195,6 +198,20 @@ async def test_commit_event_reports_when_the_charter_let_a_small_sum_cross(
     for commit in sim.peers[0].events_of(events.RoundCommitted):
         assert len(commit.contributors) == len(countries)
         assert commit.crossed == crossed
+
+
+@in_virtual_time
+async def test_sovereign_update_is_withheld_from_a_small_sum_that_an_absent_region_could_fetch() -> None:
+    charter = change_charter(consortium_charter(2, regions=REGIONS[:2]), reduce={"single_update_may_cross": True})
+    sim = Simulation(charter, seed=4, rounds=2)
+
+    await sim.start(0, jurisdiction="DE", policy=ActivePolicy("", Restrictions(label=Label.SOVEREIGN)))
+    await sim.start(1, jurisdiction="DE")
+    await sim.until_round(2)
+    await sim.finish()
+
+    assert {denial.code for denial in sim.peers[0].events_of(events.UpdateDenied)} == {"label_forbids_crossing"}
+    assert all(id_of(0) not in commit.contributors for commit in sim.peers[1].events_of(events.RoundCommitted))
 
 
 @pytest.fixture

@@ -36,6 +36,8 @@ class ObservedServer:
 
     def __init__(self, simulation: Simulation, label: Label = Label.OPEN, head: int = 3) -> None:
         self.run = Run(simulation.charter)
+        self.run_now = self.run
+        """The run under its current rules, which a test may replace."""
         self.network = simulation.network
         self.ledger = Ledger(path=None, clock=lambda: 0.0)
         self.protocol_requests: list[wire.Request] = []
@@ -51,7 +53,7 @@ class ObservedServer:
 
         gate = Gate(region="eu", label=label, min_contributors=1)
         observer_service = ObserverService(
-            run=self.run,
+            run_now=lambda: self.run_now,
             gate=gate,
             head=lambda: head,
             load_record=simulation.peers[0].store.load_record,

@@ -104,6 +104,23 @@ def test_an_observer_sees_verified_records_and_figures() -> None:
     run_virtual(main())
 
 
+def test_stranger_sees_the_records_only_while_the_current_rules_admit_volunteers() -> None:
+    async def main() -> None:
+        async with server_after_three_rounds() as server:
+            caller = server.caller(NO_PASSPORT)
+            closed = server.run_now
+
+            server.run_now = Run(replace(MEMBERS_CHARTER, admission=Admission(kind="mixed")))
+            observed = await caller.ask(HOST.peer_id, wire.Observe(0), wire.Observed, MAX_BYTES, LIMIT_S)
+            assert observed.head == 3
+
+            server.run_now = closed
+            with pytest.raises(ProtocolError, match="holders of a passport only"):
+                await caller.ask(HOST.peer_id, wire.Observe(0), wire.Observed, MAX_BYTES, LIMIT_S)
+
+    run_virtual(main())
+
+
 @pytest.mark.parametrize("passport", [OBSERVER_PASSPORT, NO_PASSPORT], ids=["observer", "stranger"])
 @pytest.mark.parametrize("message", PARTICIPANTS_REQUESTS, ids=lambda message: type(message).__name__)
 def test_observer_gets_no_training_results(message: wire.Frame, passport: bytes) -> None:

@@ -243,7 +243,12 @@ async def test_only_an_observer_with_a_passport_gets_the_scoreboard() -> None:
     engine = hub.peer.engine
     clock = engine.ctx.peer.wall_clock
     service = ObserverService(
-        run=sim.run_info, gate=hub.gate, head=lambda: 2, load_record=engine.load_record, status=None, wall_clock=clock
+        run_now=lambda: sim.run_info,
+        gate=hub.gate,
+        head=lambda: 2,
+        load_record=engine.load_record,
+        status=None,
+        wall_clock=clock,
     )
     engine.server.observe = service.answer
     transport = request_only_transport(sim.network.transport(id_of(9)), Ledger(None, clock), CURRENT_RELEASE)

@@ -56,7 +56,7 @@ class BootstrapStandIn:
         ledger = Ledger(path=None, clock=lambda: 0.0)
         transport = AuditedTransport(self.network.transport(self.identity.peer_id), ledger, gate.protocol_permit)
         observer_service = ObserverService(
-            run=run,
+            run_now=lambda: run,
             gate=gate,
             head=lambda: len(self.records),
             load_record=lambda round_number: self.records[round_number - 1],
