@@ -85,7 +85,7 @@ def records_notice(folder: Path) -> list[str]:
         return []
     return [
         f"{EVIDENCE_NAME} lets anybody check this with `tapestry lineage verify`. It has the run's records, which show "
-        "each round's members, countries, tokens and losses, but no text."
+        "each round's members, countries, tokens and losses, but no training text."
     ]
 
 
