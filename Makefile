@@ -1,4 +1,4 @@
-# CI runs `check`, `docs`, `test`, `test-long` and `newest`. Every target sets up what it needs, from a bare clone.
+# CI runs `check`, `docs`, `test`, `test-long` and `oldest`. Every target sets up what it needs, from a bare clone.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -20,14 +20,14 @@ COMPILE := $(BIN)/python -W ignore -m compileall -qq -x '/tests/|/transformers/m
 # Only the command line names a lab: some systems have NAME in their environment.
 NAME :=
 
-.PHONY: help setup check test test-long newest reference docs demo bench gpu wheel released clean lab
+.PHONY: help setup check test test-long oldest reference docs demo bench gpu wheel released clean lab
 
 setup: $(READY) ## installs Tapestry and its tools into .venv
 	@$(BIN)/python -m compileall -q swarm peers bootstrap benchmarks
 
 # Without python3-venv, venv fails after it has made bin/python, so only bin/pip shows that it has finished.
 $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
-	@$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 15) else "Tapestry needs Python 3.11 to 3.14: make PYTHON=python3.12 setup")'
+	@$(PYTHON) -c 'import sys; sys.exit(0 if (3, 14) <= sys.version_info < (3, 16) else "Tapestry needs Python 3.14 or 3.15: make PYTHON=python3.14 setup")'
 	@test -x $(BIN)/python -a -x $(BIN)/pip || $(PYTHON) -m venv $(VENV) || { echo "venv is missing: apt-get install python3-venv"; exit 1; }
 	@echo "setting up $(VENV) (a few minutes, once)"
 	@rm -f swarm/vector/_*.so
@@ -59,15 +59,17 @@ test-long: setup ## the slow tests: real peers, real models, long simulations an
 	nice $(PYTEST) --suite long --timeout 3000 tests/simulated & \
 	$(PYTEST) --suite long --ignore tests/simulated; status=$$?; wait $$! && exit $$status
 
-# The newest torch that users can get hides the one in .venv, whose other packages are found behind it.
-.cache/cuda/.ready: tests/lab/cuda/requirements.txt | $(READY)
+# In these environments, another torch hides the one in .venv, whose other packages are found behind it.
+.cache/cuda/.ready: tests/lab/cuda/requirements.txt
+.cache/oldest/.ready: tests/oldest_torch.txt
+.cache/cuda/.ready .cache/oldest/.ready: | $(READY)
 	$(BIN)/python -m venv --clear --without-pip $(@D)
-	$(BIN)/uv pip install --quiet --no-cache --python $(@D) --requirement $<
+	$(BIN)/uv pip install --quiet --no-cache --python $(@D) --requirement $^
 	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/*/site-packages)')" > $$(echo $(@D)/lib/*/site-packages)/tapestry.pth
 	@touch $@
 
-newest: setup .cache/cuda/.ready ## the training tests again, with the newest torch that users can get (6 GB of disk)
-	.cache/cuda/bin/python -m pytest -n 2 -m "not long and not lab" tests/unit/diloco tests/unit/peers/training tests/unit/peers/models
+oldest: setup .cache/oldest/.ready ## the training tests again, with the oldest supported torch (Python 3.14, 6 GB of disk)
+	.cache/oldest/bin/python -m pytest -n 2 -m "not long and not lab" tests/unit/diloco tests/unit/peers/training tests/unit/peers/models
 
 reference: setup ## regenerates docs/reference and the README's figures from the code and the result files
 	$(BIN)/python -m tests.reference

@@ -14,14 +14,15 @@ from swarm.text.escaping import shell_word
 
 app = typer.Typer(name="bench")
 
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout.")]
-InputMb = Annotated[int, typer.Option(min=1, max=4096, help="Float32 input, in 10^6 bytes.")]
+Json = Annotated[bool, typer.Option("--json", description="Print one JSON document on stdout.")]
+InputMb = Annotated[int, typer.Option(ge=1, le=4096, description="Float32 input, in 10^6 bytes.")]
 Charter = Annotated[
-    Path | None, typer.Option(exists=True, dir_okay=False, help="Measure this charter's model. Default: the demo's.")
+    Path | None,
+    typer.Option(exists=True, dir_okay=False, description="Measure this charter's model. Default: the demo's."),
 ]
 Device = Annotated[
     Literal["auto", "cpu", "cuda", "mps", "xpu"],
-    typer.Option("--device", help="The device to measure; auto takes an accelerator if there is one."),
+    typer.Option("--device", description="The device to measure; auto takes an accelerator if there is one."),
 ]
 
 _PC_OPTIONS = ("peers", "charter", "down_mbit", "server_mbit", "servers", "nat_share", "night_share", "rough")
@@ -36,7 +37,7 @@ CurvePart = StrEnum("CurvePart", "codecs pacing faults million crews")
 
 def _consortium(text: str, *names: str, **limits: Any) -> Any:
     """Declare an option of `bench home` that only a consortium has."""
-    return typer.Option(*names, help=text, rich_help_panel="A consortium", **limits)
+    return typer.Option(*names, description=text, rich_help_panel="A consortium", **limits)
 
 
 @app.callback(invoke_without_command=True)
@@ -45,12 +46,15 @@ def speed(
     model: Annotated[
         str | None,
         typer.Option(
-            "--model", metavar="MODEL", help="A config.json, its folder or a Hugging Face id. Default: SmolLM2-135M."
+            "--model",
+            metavar="MODEL",
+            description="A config.json, its folder or a Hugging Face id. Default: SmolLM2-135M.",
         ),
     ] = None,
     device_choice: Device = "auto",
     threads: Annotated[
-        int | None, typer.Option(min=1, max=1024, help="CPU threads. Default: all cores but one, as for a volunteer.")
+        int | None,
+        typer.Option(ge=1, le=1024, description="CPU threads. Default: all cores but one, as for a volunteer."),
     ] = None,
     json: Json = False,
 ) -> None:
@@ -77,34 +81,39 @@ def speed(
 
 @app.command()
 def allreduce(
-    peers: Annotated[int, typer.Option(min=2, max=64, help="Peers, each a process of its own.")] = 4,
-    mb: Annotated[int, typer.Option(min=1, help="Float32 vector per peer, in 10^6 bytes.")] = 128,
+    peers: Annotated[int, typer.Option(ge=2, le=64, description="Peers, each a process of its own.")] = 4,
+    mb: Annotated[int, typer.Option(ge=1, description="Float32 vector per peer, in 10^6 bytes.")] = 128,
     codec: Annotated[
         Literal["int8", "int4", "int2", "bfloat16", "float32", "secagg16", "secagg8"],
         typer.Option(
-            help="Wire format. secagg8 is secure aggregation as `found` writes it, and secagg16 is that without "
+            description="Wire format. secagg8 is secure aggregation as `found` writes it, and secagg16 is that without "
             "groups, in 16 bits. Baselines take their nearest, without masks."
         ),
     ] = "int8",
-    rounds: Annotated[int, typer.Option(min=1, max=1000, help="Counted rounds, after two of warm-up.")] = 5,
+    rounds: Annotated[int, typer.Option(ge=1, le=1000, description="Counted rounds, after two of warm-up.")] = 5,
     repetitions: Annotated[
         int | None,
-        typer.Option(min=1, max=100, help="Repeat all rounds with new processes. Default: 3 with a baseline, else 1."),
+        typer.Option(
+            ge=1, le=100, description="Repeat all rounds with new processes. Default: 3 with a baseline, else 1."
+        ),
     ] = None,
-    baseline: Annotated[list[Baseline] | None, typer.Option(help="Measure this library too; repeatable.")] = None,
+    baseline: Annotated[
+        list[Baseline] | None, typer.Option(description="Measure this library too; repeatable.")
+    ] = None,
     fragments: Annotated[
-        int, typer.Option(min=1, max=64, help="Measure our memory with this many fragments (Streaming DiLoCo).")
+        int, typer.Option(ge=1, le=64, description="Measure our memory with this many fragments (Streaming DiLoCo).")
     ] = 1,
     variant: Annotated[
         list[Variant] | None,
         typer.Option(
-            help="Also measure a node with a disk but no verification, or one with its state in files too. `verified` "
+            description="Also measure a node with a disk but no verification, or one with its state in files too. "
+            "`verified` "
             "is the whole node, which is always measured; repeatable."
         ),
     ] = None,
     chunk_elements: Annotated[
         int | None,
-        typer.Option(min=2**12, max=2**24, help="Size of our chunks; if left out, as `found` plans for clusters."),
+        typer.Option(ge=2**12, le=2**24, description="Size of our chunks; if left out, as `found` plans for clusters."),
     ] = None,
     json: Json = False,
 ) -> None:
@@ -127,20 +136,28 @@ def allreduce(
 
 @app.command()
 def wan(
-    scenario: Annotated[list[str] | None, typer.Option(help="Measure this one only; repeatable.")] = None,
-    mb: Annotated[int, typer.Option(min=1, help="Float32 vector per peer, in 10^6 bytes; checkpoints: 400.")] = 256,
-    rounds: Annotated[int, typer.Option(min=1, max=1000, help="Counted rounds, after three of warm-up; or joins.")] = 3,
+    scenario: Annotated[list[str] | None, typer.Option(description="Measure this one only; repeatable.")] = None,
+    mb: Annotated[
+        int, typer.Option(ge=1, description="Float32 vector per peer, in 10^6 bytes; checkpoints: 400.")
+    ] = 256,
+    rounds: Annotated[
+        int, typer.Option(ge=1, le=1000, description="Counted rounds, after three of warm-up; or joins.")
+    ] = 3,
     slower: Annotated[
-        int, typer.Option(min=1, max=100, help="Divide every rate by this, where the processors would be the limit.")
+        int,
+        typer.Option(ge=1, le=100, description="Divide every rate by this, where the processors would be the limit."),
     ] = 1,
     rest: Annotated[
-        float, typer.Option(min=0, help="Seconds for which the links idle before each round, as while peers train.")
+        float,
+        typer.Option(ge=0, description="Seconds for which the links idle before each round, as while peers train."),
     ] = 12.0,
     codec: Annotated[
-        Literal["int8", "int4", "int2", "bfloat16", "float32"], typer.Option(help="Wire format.")
+        Literal["int8", "int4", "int2", "bfloat16", "float32"], typer.Option(description="Wire format.")
     ] = "int8",
-    list_: Annotated[bool, typer.Option("--list", help="Name the scenarios and measure nothing.")] = False,
-    links: Annotated[bool, typer.Option("--links", help="Measure the links with plain TCP, not the engine.")] = False,
+    list_: Annotated[bool, typer.Option("--list", description="Name the scenarios and measure nothing.")] = False,
+    links: Annotated[
+        bool, typer.Option("--links", description="Measure the links with plain TCP, not the engine.")
+    ] = False,
     json: Json = False,
 ) -> None:
     """Measure all-reduce and checkpoint download on slow, distant and unequal links, in network namespaces (Linux)."""
@@ -182,60 +199,68 @@ def overlap(json: Json = False) -> None:
 @app.command()
 def home(
     context: typer.Context,
-    peers: Annotated[int, typer.Option(min=1, max=1000, help="Home PCs; above 100, all begin with the state.")] = 50,
+    peers: Annotated[
+        int, typer.Option(ge=1, le=1000, description="Home PCs; above 100, all begin with the state.")
+    ] = 50,
     parameters: Annotated[
-        str | None, typer.Option(metavar="N", help="Size of the model, such as 300M. Default: 1B; 70B with --members.")
+        str | None,
+        typer.Option(metavar="N", description="Size of the model, such as 300M. Default: 1B; 70B with --members."),
     ] = None,
-    days: Annotated[float, typer.Option(min=0.001, max=90, help="Simulated time; 0.2 has every kind of event.")] = 1.0,
-    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Seed for keys, speeds, routers and times.")] = 0,
+    days: Annotated[
+        float, typer.Option(ge=0.001, le=90, description="Simulated time; 0.2 has every kind of event.")
+    ] = 1.0,
+    seed: Annotated[int, typer.Option(ge=0, le=2**32, description="Seed for keys, speeds, routers and times.")] = 0,
     charter: Annotated[
         Path | None,
-        typer.Option(exists=True, dir_okay=False, help="Use this charter. Default: that of `found --public`."),
+        typer.Option(exists=True, dir_okay=False, description="Use this charter. Default: that of `found --public`."),
     ] = None,
     rules: Annotated[
         Literal["today", "0.8", "0.10"],
         typer.Option(
-            help="0.8: the charter that `found` wrote in that release. 0.10, with --members: its secure sums."
+            description="0.8: the charter that `found` wrote in that release. 0.10, with --members: its secure sums."
         ),
     ] = "today",
     link_mbit: Annotated[
-        float, typer.Option(min=1, max=1e5, help="The PCs' uplinks, in Mbit/s; members' links, which have 10,000.")
+        float, typer.Option(ge=1, le=1e5, description="The PCs' uplinks, in Mbit/s; members' links, which have 10,000.")
     ] = 20.0,
-    down_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' downlinks.")] = 100.0,
-    server_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="A server's link, each way.")] = 1000.0,
+    down_mbit: Annotated[float, typer.Option(ge=1, le=1e5, description="The PCs' downlinks.")] = 100.0,
+    server_mbit: Annotated[float, typer.Option(ge=1, le=1e5, description="A server's link, each way.")] = 1000.0,
     servers: Annotated[
         int | None,
-        typer.Option(min=1, max=100, help="Auxiliary peers. Default: what `found` asks for; two if public or rough."),
+        typer.Option(
+            ge=1, le=100, description="Auxiliary peers. Default: what `found` asks for; two if public or rough."
+        ),
     ] = None,
-    nat_share: Annotated[float, typer.Option(min=0, max=1, help="Share of the PCs that nobody can dial.")] = 0.8,
+    nat_share: Annotated[float, typer.Option(ge=0, le=1, description="Share of the PCs that nobody can dial.")] = 0.8,
     night_share: Annotated[
-        float, typer.Option(min=0, max=1, help="Share of the PCs that run only at night; one stays.")
+        float, typer.Option(ge=0, le=1, description="Share of the PCs that run only at night; one stays.")
     ] = 0.8,
     rough: Annotated[
         bool,
-        typer.Option("--rough", help="Add lossy links, households, broken PCs and a long outage."),
+        typer.Option("--rough", description="Add lossy links, households, broken PCs and a long outage."),
     ] = False,
     members: Annotated[
-        int | None, _consortium("Simulate this many clusters instead of PCs, each in its own country.", min=3, max=128)
+        int | None, _consortium("Simulate this many clusters instead of PCs, each in its own country.", ge=3, le=128)
     ] = None,
     secure: Annotated[bool, _consortium("Secure sums, which members in different countries need.", "--secure")] = False,
     rounds: Annotated[
         int | None,
-        _consortium("Rounds to simulate, instead of --days. Default: a job's life.", min=2, max=10_000),
+        _consortium("Rounds to simulate, instead of --days. Default: a job's life.", ge=2, le=10_000),
     ] = None,
     tflops: Annotated[
-        float | None, _consortium("A job's mean TFLOP/s. Default: 25,600; 64,000 for 235B.", min=1000, max=1e6)
+        float | None, _consortium("A job's mean TFLOP/s. Default: 25,600; 64,000 for 235B.", ge=1000, le=1e6)
     ] = None,
     failure_share: Annotated[
-        float, _consortium("Share of the rounds in which each member's node dies.", min=0, max=0.5)
+        float, _consortium("Share of the rounds in which each member's node dies.", ge=0, le=0.5)
     ] = 0.0,
-    job_hours: Annotated[float, _consortium("A job's time limit, after which it is requeued.", min=0.5, max=1e4)] = 4.0,
-    queue_minutes: Annotated[float, _consortium("A requeued job's wait.", min=2, max=1e4)] = 10.0,
+    job_hours: Annotated[float, _consortium("A job's time limit, after which it is requeued.", ge=0.5, le=1e4)] = 4.0,
+    queue_minutes: Annotated[float, _consortium("A requeued job's wait.", ge=2, le=1e4)] = 10.0,
     folder_gb_per_s: Annotated[
-        float, _consortium("The shared folder's rate, for all reads and writes together.", min=0.1, max=1000)
+        float, _consortium("The shared folder's rate, for all reads and writes together.", ge=0.1, le=1000)
     ] = 2.0,
     out: Annotated[
-        Path | None, typer.Option(file_okay=False, help="Write home.json and the plot home.png into this folder.")
+        Path | None,
+        typer.Option(file_okay=False, description="Write home.json and the plot home.png into this folder."),
     ] = None,
     json: Json = False,
 ) -> None:
@@ -328,16 +353,20 @@ def _is_typed(context: typer.Context, name: str) -> bool:
 @app.command()
 def curves(
     codec: Annotated[
-        list[CurveCodec] | None, typer.Option(help="Compare this with float32; repeatable. Default: all.")
+        list[CurveCodec] | None, typer.Option(description="Compare this with float32; repeatable. Default: all.")
     ] = None,
-    seeds: Annotated[int, typer.Option(min=1, max=100, help="Trainings per variant.")] = 3,
-    rounds: Annotated[int, typer.Option(min=1, max=100_000, help="Rounds per training.")] = 200,
-    only: Annotated[list[CurvePart] | None, typer.Option(help="Leave out the other comparisons; repeatable.")] = None,
-    peers: Annotated[int, typer.Option(min=0, max=64, help="Peers that train; 0: one for each language.")] = 0,
-    outer_lr: Annotated[float, typer.Option(help="Learning rate of the outer step.")] = 1.0,
-    outer_momentum: Annotated[float, typer.Option(min=0, max=0.99, help="Nesterov momentum of the outer step.")] = 0.5,
-    full: Annotated[bool, typer.Option("--full", help="Use a million parameters in every comparison.")] = False,
-    out: Annotated[Path | None, typer.Option(help="Write curves.json and curves.png into this folder.")] = None,
+    seeds: Annotated[int, typer.Option(ge=1, le=100, description="Trainings per variant.")] = 3,
+    rounds: Annotated[int, typer.Option(ge=1, le=100_000, description="Rounds per training.")] = 200,
+    only: Annotated[
+        list[CurvePart] | None, typer.Option(description="Leave out the other comparisons; repeatable.")
+    ] = None,
+    peers: Annotated[int, typer.Option(ge=0, le=64, description="Peers that train; 0: one for each language.")] = 0,
+    outer_lr: Annotated[float, typer.Option(description="Learning rate of the outer step.")] = 1.0,
+    outer_momentum: Annotated[
+        float, typer.Option(ge=0, le=0.99, description="Nesterov momentum of the outer step.")
+    ] = 0.5,
+    full: Annotated[bool, typer.Option("--full", description="Use a million parameters in every comparison.")] = False,
+    out: Annotated[Path | None, typer.Option(description="Write curves.json and curves.png into this folder.")] = None,
     json: Json = False,
 ) -> None:
     """Train a small model by DiLoCo with different settings, and compare held-out loss.
@@ -364,30 +393,35 @@ def curves(
 @app.command()
 def scaling(
     peers: Annotated[
-        list[int] | None, typer.Option(min=1, max=64, help="Measure this many peers; repeatable. Default: 1, 2, 8, 32.")
+        list[int] | None,
+        typer.Option(ge=1, le=64, description="Measure this many peers; repeatable. Default: 1, 2, 8, 32."),
     ] = None,
     seed: Annotated[
-        list[int] | None, typer.Option(min=0, max=2**32 - 1, help="Seed for the training; repeatable. Default: 1.")
+        list[int] | None, typer.Option(ge=0, le=2**32 - 1, description="Seed for the training; repeatable. Default: 1.")
     ] = None,
     language: Annotated[
-        list[str] | None, typer.Option(help="Train on de, fr, id, ja, ko or vi; repeatable. Default: fr and id.")
+        list[str] | None, typer.Option(description="Train on de, fr, id, ja, ko or vi; repeatable. Default: fr and id.")
     ] = None,
     size: Annotated[
         Literal["long", "long-large", "short", "small", "large"] | None,
-        typer.Option(help="480 outer steps (long) or 30 (short, or small); large has ten times the parameters."),
+        typer.Option(description="480 outer steps (long) or 30 (short, or small); large has ten times the parameters."),
     ] = None,
-    full: Annotated[bool, typer.Option("--full", help="Train 26 million parameters on a GPU, for hours.")] = False,
-    rough: Annotated[bool, typer.Option("--rough", help="Add unequal and absent peers to the long size.")] = False,
+    full: Annotated[
+        bool, typer.Option("--full", description="Train 26 million parameters on a GPU, for hours.")
+    ] = False,
+    rough: Annotated[
+        bool, typer.Option("--rough", description="Add unequal and absent peers to the long size.")
+    ] = False,
     adopt: Annotated[
         str | None,
-        typer.Option(metavar="MODEL", help="Continue this open model instead, such as EleutherAI/pythia-14m."),
+        typer.Option(metavar="MODEL", description="Continue this open model instead, such as EleutherAI/pythia-14m."),
     ] = None,
     device_choice: Annotated[
         Literal["auto", "cpu", "cuda", "mps", "xpu"] | None,
-        typer.Option("--device", help="The device to train on. Default: the processor; with --full, a GPU."),
+        typer.Option("--device", description="The device to train on. Default: the processor; with --full, a GPU."),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(file_okay=False, help="Write scaling.json and scaling.png into this folder.")
+        Path | None, typer.Option(file_okay=False, description="Write scaling.json and scaling.png into this folder.")
     ] = None,
     json: Json = False,
 ) -> None:
@@ -457,10 +491,12 @@ def device(
     charter: Charter = None,
     device_choice: Device = "auto",
     largest: Annotated[
-        int | None, typer.Option(min=1, help="Begin with a micro-batch of this many sequences, not the trainer's own.")
+        int | None,
+        typer.Option(ge=1, description="Begin with a micro-batch of this many sequences, not the trainer's own."),
     ] = None,
     memory_mode: Annotated[
-        Literal["all", "float32", "lean", "streamed"], typer.Option(help="Measure only this way to hold the model.")
+        Literal["all", "float32", "lean", "streamed"],
+        typer.Option(description="Measure only this way to hold the model."),
     ] = "all",
     json: Json = False,
 ) -> None:
@@ -481,8 +517,8 @@ def device(
 def train(
     charter: Charter = None,
     device_choice: Device = "auto",
-    steps: Annotated[int, typer.Option(min=1, help="Inner steps of a round.")] = 30,
-    pairs: Annotated[int, typer.Option(min=1, max=1000, help="Rounds, each beside as many bare steps.")] = 15,
+    steps: Annotated[int, typer.Option(ge=1, description="Inner steps of a round.")] = 30,
+    pairs: Annotated[int, typer.Option(ge=1, le=1000, description="Rounds, each beside as many bare steps.")] = 15,
     json: Json = False,
 ) -> None:
     """Compare the built-in trainer with a bare PyTorch loop: tokens per second, and time lost on waiting."""

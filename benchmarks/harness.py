@@ -20,7 +20,7 @@ from functools import cache
 from importlib import metadata
 from pathlib import Path
 from statistics import median
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import rich
@@ -43,7 +43,6 @@ RunRound = Callable[[int], Sample | None]
 Spread = dict[str, tuple[float, float]]
 """The minimum and maximum of each figure over the repetitions."""
 AnyDocument = msgspec.Struct | Mapping[str, object]
-_Result = TypeVar("_Result", bound=msgspec.Struct)
 
 
 class BenchError(TapestryError):
@@ -102,7 +101,7 @@ def commit_of(root: Path) -> str:
         changes = git("status", "--porcelain", "--untracked-files=no", "--", *_NOT_CODE)
         short_hash = git("rev-parse", "--short=7", "HEAD")
         return f"{short_hash}-dirty" if changes else short_hash
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return UNKNOWN
 
 
@@ -175,7 +174,7 @@ def spread(samples: Sequence[Sample], *names: str) -> Spread:
     return ranges
 
 
-def summarise(kind: type[_Result], samples: Sequence[Sample], **fixed_fields: Any) -> _Result:
+def summarise[Result: msgspec.Struct](kind: type[Result], samples: Sequence[Sample], **fixed_fields: Any) -> Result:
     """Build a result from `fixed_fields`. Every other field is the median of the figure of that name."""
     medians: dict[str, float] = {}
     for result_field in msgspec.structs.fields(kind):

@@ -1,14 +1,13 @@
 """Formats the tables and plots of all benchmarks."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from rich.table import Table
 
 INK = "#1c1f24"
 MUTED = "#5d6470"
-_Document = TypeVar("_Document")
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]], **style: Any) -> Table:
@@ -44,8 +43,8 @@ def changes_percent(losses: Iterable[float], baseline: Iterable[float]) -> list[
     return [100 * (loss / baseline_loss - 1) for loss, baseline_loss in zip(losses, baseline, strict=True)]
 
 
-def render_png(
-    draw: Callable[[Any, _Document], None], document: _Document, inches: tuple[float, float], dpi: int
+def render_png[Document](
+    draw: Callable[[Any, Document], None], document: Document, inches: tuple[float, float], dpi: int
 ) -> bytes:
     """Let `draw` plot a document on a matplotlib figure in the common style, and return the picture as PNG."""
     import matplotlib as mpl  # only `--out` needs it

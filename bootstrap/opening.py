@@ -71,7 +71,7 @@ class Opening:
     """Whether the run can no longer begin anew. This holds even if the key could not be deleted."""
 
     @classmethod
-    def of(cls, run: Run, me: PeerId, store: Store, charter: Path, sink: events.Sink) -> "Opening | None":
+    def of(cls, run: Run, me: PeerId, store: Store, charter: Path, sink: events.Sink) -> Opening | None:
         """Return a run's opening, or None if the founders have named the first peers themselves."""
         if run.charter.genesis.peers != (me,) or run.charter.founders.threshold != 1:
             return None

@@ -1,6 +1,6 @@
 /* The entry point of an extension module in the Windows wheel. It chooses between two builds of the module, because
  * GCC's target_clones, which does that on Linux, needs ELF. windows_wheel.py defines the three names. */
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030E0000
 #include <Python.h>
 
 PyObject *INIT_AVX2(void);

@@ -1,10 +1,9 @@
 """Installs the build of PyTorch that suits this machine's accelerator. `make setup` runs it in a new environment.
 
 PyPI has only one build for Linux. It takes several gigabytes that a machine without an NVIDIA card never uses, and it
-has no code for older cards. A build of the pinned version that is already installed is the user's choice, and stays.
+has no code for older cards. A build that is already installed is the user's choice, and stays.
 """
 
-import re
 import shutil
 import subprocess
 import sys
@@ -22,6 +21,7 @@ DETECTION_PACKAGES = (
     "psutil",
     "rfc8785",
     "tomli-w",
+    "typing-extensions",
 )
 """The dependencies that `peers.machine.drivers` needs to detect an accelerator."""
 
@@ -30,11 +30,6 @@ def pip_install(*arguments: str, hide_errors: bool = False) -> bool:
     """Return whether pip has succeeded."""
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", *arguments]
     return subprocess.run(command, stderr=subprocess.DEVNULL if hide_errors else None, check=False).returncode == 0
-
-
-def has_pinned_torch() -> bool:
-    (pinned,) = re.findall(r"^torch==(\S+)", CONSTRAINTS.read_text(encoding="utf-8"), re.MULTILINE)
-    return any(torch.version.partition("+")[0] == pinned for torch in distributions(name="torch"))
 
 
 def choose_build(root: Path) -> tuple[str | None, str]:
@@ -67,18 +62,18 @@ def install_build(build: str | None) -> bool:
     from peers.machine import torch_builds
 
     if build is not None:
-        requirement = f"torch=={torch_builds.TORCH}+{build}"
+        requirement = torch_builds.requirement(build)
         # A mirror or a folder of wheels in pip's settings comes first, since such machines often reach nothing else.
         if pip_install(requirement, hide_errors=True):
             return True
         if pip_install(requirement, "--index-url", torch_builds.index_url(build)):
             return True
         print("That build could not be installed, so PyPI's follows. `tapestry doctor` says whether it suits.")
-    return pip_install("--constraint", str(CONSTRAINTS), "torch")
+    return pip_install("--constraint", str(CONSTRAINTS), f"torch=={torch_builds.TORCH}")
 
 
 def main() -> int:
-    if has_pinned_torch():
+    if any(distributions(name="torch")):
         return 0
     if not pip_install("--constraint", str(CONSTRAINTS), *DETECTION_PACKAGES):
         return 1

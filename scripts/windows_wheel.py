@@ -32,7 +32,7 @@ def fetch_python(cache: Path) -> Path:
     if not (python / "python.exe").exists():
         create = ["micromamba", "create", "-qy", "-r", cache / "mamba", "-p", python]
         source = ["--platform", "win-64", "--override-channels", "-c", "conda-forge"]
-        subprocess.run([*create, *source, "python=3.11"], check=True)
+        subprocess.run([*create, *source, "python=3.14"], check=True)
     return python
 
 

@@ -38,9 +38,6 @@ def process_s() -> float:
 
     Use it in code without an event loop, and for spans that begin in another process.
     """
-    if sys.platform == "win32":
-        # Before Python 3.13, `monotonic` ticks only every 16 ms there, so a training step could take no time at all.
-        return time.perf_counter()
     return time.monotonic()
 
 

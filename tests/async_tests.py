@@ -2,15 +2,13 @@
 
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 from benchmarks.memory_network import run_virtual
 from swarm.platform.loop import run_selector_loop
 
-P = ParamSpec("P")
 
-
-def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def in_virtual_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run the test on an event loop whose clock jumps ahead whenever all tasks wait, so that sleeping takes no time."""
 
     @wraps(test)
@@ -20,7 +18,7 @@ def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P,
     return run
 
 
-def in_real_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def in_real_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run the test on an ordinary event loop, which real sockets, threads and processes need."""
 
     @wraps(test)

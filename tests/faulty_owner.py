@@ -56,7 +56,7 @@ class FaultByFile(OwnerFault):
     def factor_of(self, peer: str) -> float:
         try:
             return float(Path(__file__).with_name(_FACTOR_FILE).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 1.0
 
 

@@ -18,8 +18,8 @@ RUN_BY = {
 }
 """The test that runs each getting-started page. It fails unless it has run all of the page's `runnable_commands`."""
 COVERED_ELSEWHERE = {
-    "uv tool install --python 3.11 --torch-backend auto --compile-bytecode .": "tests/lab/install.py",
-    "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+URL": "tests/lab/install.py",
+    "uv tool install --python 3.14 --torch-backend auto --compile-bytecode .": "tests/lab/install.py",
+    "uv tool install --python 3.14 --torch-backend auto --compile-bytecode git+URL": "tests/lab/install.py",
     "tapestry service install INVITE": "tests/lab/service",
     "tapestry service remove": "tests/lab/service",
     "torchrun ... -m cluster.titan shared/ --module llama3 --config llama3_70b --training.steps 1000000000": (

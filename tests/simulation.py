@@ -116,7 +116,7 @@ class FakeTrainer:
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         if self._head is not None:
             self._head.release()
         self._head = head.pin()

@@ -38,7 +38,7 @@ class Spread:
     most: float
 
     @classmethod
-    def of(cls, values: list[float]) -> "Spread":
+    def of(cls, values: list[float]) -> Spread:
         ordered = sorted(values)
         last = len(ordered) - 1
         return cls(

@@ -30,6 +30,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the user namespaces of the trainer's sandbox
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
@@ -37,7 +40,7 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: .ci/run
         env:
-          PIP_FIND_LINKS: https://download.pytorch.org/whl/cpu/torch/
+          UV_TORCH_BACKEND: cpu
 
   wheel:
     name: Build the wheel for ${{ matrix.system }}
@@ -56,7 +59,7 @@ jobs:
           persist-credentials: false
       - uses: astral-sh/setup-uv@v7
         with:
-          python-version: "3.11"
+          python-version: "3.14"
           activate-environment: true
       - if: matrix.system != 'windows'
         run: uv build --wheel --build-constraints constraints.txt
@@ -93,7 +96,7 @@ jobs:
           persist-credentials: false
       - uses: astral-sh/setup-uv@v7
         with:
-          python-version: "3.11"
+          python-version: "3.14"
           activate-environment: true
       - uses: actions/download-artifact@v6
         with:

@@ -8,15 +8,15 @@ own DHT process, averager process and libp2p daemon, which is how its users run 
 import asyncio
 import warnings
 
+import benchmarks.hivemind_patches  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+# isort: split
 import hivemind
-import numpy as np
 from hivemind.averaging.control import AveragingStage, StepControl
 from hivemind.compression import CompressionBase, NoCompression, Uniform8BitQuantization
-from numpy.lib import NumpyVersion
 
 from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
 from swarm.clock import monotonic_s
-from swarm.runtime.install_commands import pip_command
 
 _STAGE_POLL_S = 0.005
 """The resolution of the phase times. Polling at this rate costs the worker about one per cent of a core."""
@@ -32,9 +32,6 @@ class HivemindWorker(Worker):
     async def prepare(self, context: WorkerContext) -> None:
         if context.plan.codec not in _COMPRESSIONS:
             raise ValueError(f"hivemind is measured with {' or '.join(_COMPRESSIONS)}, not {context.plan.codec}")
-        if context.plan.codec == "int8" and NumpyVersion(np.__version__) >= "2.4.0":
-            remedy = f'{pip_command("install")} "numpy<2.4"'
-            raise ValueError(f"hivemind's 8-bit codec fails with this numpy, so install an older one: {remedy}")
         # hivemind's codec uses torch's old quantisation calls; its helper processes inherit this filter.
         warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
         initial_peers = [] if context.rank == 0 else (await context.rendezvous.read("hivemind")).split()

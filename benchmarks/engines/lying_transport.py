@@ -3,13 +3,11 @@
 All other frames are correct, including the hashes that precede the pieces, so only checking each piece finds the error.
 """
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import Stream, StreamHandler, Transport
-
-_Honest = TypeVar("_Honest", Transport, Stream)
 
 
 class _Liar:
@@ -31,9 +29,9 @@ class _Liar:
         await self._honest.send(corrupt_frame(frame))
 
 
-def with_corruption(honest: _Honest) -> _Honest:
+def with_corruption[Honest: (Transport, Stream)](honest: Honest) -> Honest:
     """Wrap a transport so that it corrupts the state on the streams that other peers open."""
-    return cast(_Honest, _Liar(honest))
+    return cast(Honest, _Liar(honest))
 
 
 def corrupt_frame(frame: bytes) -> bytes:

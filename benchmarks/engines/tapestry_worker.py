@@ -56,7 +56,7 @@ class VectorTrainer:
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         self._pending = asyncio.get_running_loop().create_future()
         self.began.set()
         return self._pending

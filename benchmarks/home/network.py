@@ -61,7 +61,7 @@ class HomeNetwork(MemoryNetwork):
         """The household of each PC that has one. The PCs of a household share one link to the internet."""
         self._household_links = {household: HostLink(links[peer].host) for peer, household in self.households.items()}
 
-    def plug_in(self, peer: PeerId) -> "HomeTransport":
+    def plug_in(self, peer: PeerId) -> HomeTransport:
         """Connect a machine's new process, which has not measured its link yet, and return its transport."""
         self._ends[peer] = {}
         self._live_dialable = None
@@ -84,7 +84,7 @@ class HomeNetwork(MemoryNetwork):
             if peer in (end.local, end.remote, end.relay):
                 end.cut(_KEEPALIVE_S)
 
-    def _open_ends(self) -> "list[HomeEnd]":
+    def _open_ends(self) -> list[HomeEnd]:
         return [end for ends in self._ends.values() for end in ends if isinstance(end, HomeEnd)]
 
     def path(self, source: PeerId, target: PeerId, *, is_lane: bool) -> tuple[list[Direction], float]:

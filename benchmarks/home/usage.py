@@ -57,14 +57,14 @@ class Costs:
     written_bytes: float = 0.0
     traffic_bytes: float = 0.0
 
-    def __add__(self, other: "Costs") -> "Costs":
+    def __add__(self, other: Costs) -> Costs:
         return Costs(
             growth_bytes=self.growth_bytes + other.growth_bytes,
             written_bytes=self.written_bytes + other.written_bytes,
             traffic_bytes=self.traffic_bytes + other.traffic_bytes,
         )
 
-    def __sub__(self, other: "Costs") -> "Costs":
+    def __sub__(self, other: Costs) -> Costs:
         return Costs(
             growth_bytes=self.growth_bytes - other.growth_bytes,
             written_bytes=self.written_bytes - other.written_bytes,

@@ -16,7 +16,7 @@ class MemoryDHT:
         self._entries: dict[PeerId, tuple[float, bytes]] = {}
         self._listing = Listing()
 
-    def of(self, peer: PeerId) -> "MemoryDHTView":
+    def of(self, peer: PeerId) -> MemoryDHTView:
         """Return one peer's handle on this DHT."""
         return MemoryDHTView(self, peer)
 

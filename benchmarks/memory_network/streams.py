@@ -39,9 +39,9 @@ class Link:
 class _Transfer(NamedTuple):
     """A frame on its way through limited links."""
 
-    sender: "StreamEnd"
+    sender: StreamEnd
     frame: bytes
-    later_pipes: "list[_Pipe]"
+    later_pipes: list[_Pipe]
 
 
 class _Pipe:
@@ -117,7 +117,7 @@ class MemoryNetwork:
         """The two directions of each link that is limited."""
         self.limits_bps: dict[PeerId, int] = {}
 
-    def transport(self, peer: PeerId, *, dialable: bool = True) -> "MemoryTransport":
+    def transport(self, peer: PeerId, *, dialable: bool = True) -> MemoryTransport:
         """Bring a peer to life, and return its transport. Transports from before it was killed stay dead."""
         self._ends.setdefault(peer, {})
         if dialable:
@@ -214,7 +214,7 @@ class MemoryNetwork:
         slowness = max(self._slowness.get(source, 1.0), self._slowness.get(target, 1.0))
         return slowness * (self.latency_s() + size_bytes / self.link.bytes_per_s)
 
-    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> "StreamEnd":
+    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> StreamEnd:
         """Open a stream, start the target's handler on the far end, and return the near end.
 
         Raises:
@@ -238,7 +238,7 @@ class MemoryNetwork:
         task.add_done_callback(lambda done: self._on_handler_done(serving, done))
         return near
 
-    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> "tuple[StreamEnd, StreamEnd]":
+    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> tuple[StreamEnd, StreamEnd]:
         return StreamEnd(self, source, target, is_bulk, _GREETINGS), StreamEnd(self, target, source, is_bulk, 0)
 
     def _on_handler_done(self, serving: dict[asyncio.Task[None], None], task: asyncio.Task[None]) -> None:
@@ -249,11 +249,11 @@ class MemoryNetwork:
         if error is not None:
             self.errors.append(error)
 
-    def forget(self, end: "StreamEnd") -> None:
+    def forget(self, end: StreamEnd) -> None:
         self._ends.get(end.local, {}).pop(end, None)
 
     @staticmethod
-    async def _serve(handler: StreamHandler, end: "StreamEnd") -> None:
+    async def _serve(handler: StreamHandler, end: StreamEnd) -> None:
         with closing(end):
             await handler(end)
 
@@ -267,12 +267,12 @@ class MemoryTransport:
         """The peer's kill count when this transport was made. After another kill, the transport is dead."""
         self.peer_id = peer
 
-    async def open(self, peer: PeerId, *, is_bulk: bool = False) -> "StreamEnd":
+    async def open(self, peer: PeerId, *, is_bulk: bool = False) -> StreamEnd:
         if self._network.kill_count(self.peer_id) != self._life:
             raise StreamLostError("this process is dead")
         return await self._network.connect(self.peer_id, peer, is_bulk=is_bulk)
 
-    async def open_bulk(self, peer: PeerId) -> "StreamEnd":
+    async def open_bulk(self, peer: PeerId) -> StreamEnd:
         return await self.open(peer, is_bulk=True)
 
     def reads(self, peer: PeerId) -> str:

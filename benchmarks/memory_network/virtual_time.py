@@ -10,11 +10,9 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from swarm.vector.threads import Job
-
-T = TypeVar("T")
 
 
 class VirtualDeadlockError(RuntimeError):
@@ -75,7 +73,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now_s
 
-    def create_task(self, coro: Any, **kwargs: Any) -> "asyncio.Task[Any]":
+    def create_task(self, coro: Any, **kwargs: Any) -> asyncio.Task[Any]:
         return _NumberedTask(next(self._task_numbers), self, coro, **kwargs)
 
     def do_job(self, job: Job[Any]) -> None:
@@ -83,7 +81,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         deliver_result = job.run()
         deliver_result()
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """Do the work of `asyncio.to_thread` in the next iteration, because the clock would not wait for a thread."""
 
         async def work() -> T:
@@ -129,7 +127,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
                 call.context.run(call.callback, *call.args)
 
 
-def run_virtual(main: Coroutine[Any, Any, T]) -> T:
+def run_virtual[T](main: Coroutine[Any, Any, T]) -> T:
     """Run `main` to its end in virtual time, and return its result."""
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(main)

@@ -11,7 +11,6 @@ import os
 import socket
 import subprocess
 import sys
-from typing import TypeVar
 
 import msgspec
 
@@ -31,8 +30,6 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.platform.memory import make_shared_fd
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.flatten import schema_digest
-
-_Result = TypeVar("_Result")
 
 
 class OverlapWorker(Worker):
@@ -88,7 +85,7 @@ class OverlapWorker(Worker):
         await self._engine.leave()
         await self._setup.stack.aclose()
 
-    async def _first_of(self, wanted: "asyncio.Future[_Result]", *others: asyncio.Task[None]) -> _Result:
+    async def _first_of[Result](self, wanted: asyncio.Future[Result], *others: asyncio.Task[None]) -> Result:
         """Wait for the result of `wanted`, but raise if the engine or its trainer ends first."""
         await asyncio.wait([wanted, self._listening, *others], return_when=asyncio.FIRST_COMPLETED)
         for task in (self._listening, *others):

@@ -62,6 +62,9 @@ class HivemindCodec:
 
     def __init__(self, name: str) -> None:
         os.environ["QUANTIZATION_THREADS"] = "1"  # as for every contestant; hivemind reads it at import
+        import benchmarks.hivemind_patches  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+        # isort: split
         from hivemind import compression
 
         self._codec = getattr(compression, name)()

@@ -50,7 +50,7 @@ class Traffic:
     out_bytes: int
     in_bytes: int
 
-    def since(self, before: "Traffic") -> "Traffic":
+    def since(self, before: Traffic) -> Traffic:
         """Return the traffic since an earlier reading."""
         return Traffic(self.out_bytes - before.out_bytes, self.in_bytes - before.in_bytes)
 
@@ -64,7 +64,7 @@ class Counters:
     core_drops: int
     """Packets lost because the link process did not keep up. If there are any, the machine was too slow for the lab."""
 
-    def since(self, before: "Counters") -> "Counters":
+    def since(self, before: Counters) -> Counters:
         """Return how much each counter has grown since an earlier reading."""
         return Counters(
             tuple(now.since(then) for now, then in zip(self.hosts, before.hosts, strict=True)),
@@ -103,7 +103,7 @@ def _parse_columns(net_dev: str, interface: str) -> list[int]:
 class Lab:
     """A handle on a running network. It gives each namespace as a path that `namespace.enter_path` accepts."""
 
-    def __init__(self, topology: Topology, process: "subprocess.Popen[bytes]", descriptors: dict[str, int]) -> None:
+    def __init__(self, topology: Topology, process: subprocess.Popen[bytes], descriptors: dict[str, int]) -> None:
         self.topology = topology
         self._process = process
         self._descriptors = descriptors

@@ -15,7 +15,6 @@ link lets it see that round trip without stopping.
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -28,7 +27,6 @@ from benchmarks.workers.interface import Plan, RoundFigures, Site
 from swarm.clock import pause_s
 from swarm.vector.codec import BLOCK_ELEMENTS, BUILT_IN_CODECS, make_codec
 
-_Result = TypeVar("_Result", bound="ScenarioResult")
 _WARM_UP_ROUNDS = 3
 _WORKER = "benchmarks.engines.tapestry_worker:TapestryWorker"
 # A round times out after this multiple of its ideal time, but never sooner than the minimum.
@@ -152,9 +150,9 @@ def summarise_rounds(scenario: Scenario, samples: Sequence[Sample], *, encoded_b
     )
 
 
-def summarise_scenario(
-    result_type: type[_Result], scenario: AnyScenario, samples: Sequence[Sample], **fields: object
-) -> _Result:
+def summarise_scenario[ResultT: ScenarioResult](
+    result_type: type[ResultT], scenario: AnyScenario, samples: Sequence[Sample], **fields: object
+) -> ResultT:
     """Build a result with `summarise`, and fill in the fields that all kinds of scenario share."""
     saturated = median_of(samples, "cpu_busy") >= SATURATED
     shared_fields = {"name": scenario.name, "about": scenario.about, "peers": scenario.peers, "rounds": len(samples)}

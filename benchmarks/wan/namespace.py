@@ -1,7 +1,7 @@
 """Creates and enters Linux network namespaces, and opens TUN devices in them.
 
-It calls libc directly, because Python 3.11 has neither `os.unshare` nor `os.setns`. Both calls move only the calling
-thread. Threads and processes that it starts afterwards inherit its namespace.
+`os.unshare` and `os.setns` move only the calling thread. Threads and processes that it starts afterwards inherit its
+namespace.
 """
 
 import fcntl
@@ -10,12 +10,7 @@ import struct
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
-from swarm.platform.libc import LIBC, check_result
-
-_Result = TypeVar("_Result")
-_CLONE_NEWNET = 0x4000_0000
 HEADER_BYTES = 10
 """The size of the virtio header before each packet of a TUN device (linux/if_tun.h, linux/virtio_net.h).
 
@@ -43,7 +38,7 @@ def enter_new() -> int:
         OSError: This process may not create network namespaces.
     """
     try:
-        check_result(LIBC.unshare(_CLONE_NEWNET), "unshare")
+        os.unshare(os.CLONE_NEWNET)
     except OSError as error:
         raise OSError(f"{error.strerror}: only root, or root of a user namespace, makes network namespaces") from None
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
@@ -51,7 +46,7 @@ def enter_new() -> int:
 
 def enter(namespace: int) -> None:
     """Move this thread into the namespace that an open descriptor refers to."""
-    check_result(LIBC.setns(namespace, _CLONE_NEWNET), "setns")
+    os.setns(namespace, os.CLONE_NEWNET)
 
 
 def enter_path(path: Path) -> None:
@@ -60,10 +55,10 @@ def enter_path(path: Path) -> None:
         enter(namespace.fileno())
 
 
-def start_inside(path: Path, work: Callable[[], _Result]) -> Future[_Result]:
+def start_inside[Result](path: Path, work: Callable[[], Result]) -> Future[Result]:
     """Start `work` in a new thread inside a namespace, so that the calling thread stays in its own."""
 
-    def enter_and_work() -> _Result:
+    def enter_and_work() -> Result:
         enter_path(path)
         return work()
 

@@ -14,7 +14,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from statistics import median
-from typing import TypeVar
 
 import msgspec
 
@@ -26,7 +25,6 @@ from benchmarks.wan.topology import Topology, host_outer
 from swarm.clock import process_s
 from swarm.errors import NetworkError
 
-_Result = TypeVar("_Result")
 _BITS_PER_BYTE = 8
 _RECEIVE_BUFFER_BYTES = 1 << 20
 _SEND_BLOCK_BYTES = 1 << 16
@@ -117,7 +115,7 @@ def _connect(listener: socket.socket, host: int) -> socket.socket:
     return socket.create_connection((str(host_outer(host)), port), timeout=_SOCKET_TIMEOUT_S)
 
 
-def _run_on_hosts(lab: Lab, jobs: Sequence[tuple[int, Callable[[], _Result]]]) -> list[_Result]:
+def _run_on_hosts[Result](lab: Lab, jobs: Sequence[tuple[int, Callable[[], Result]]]) -> list[Result]:
     """Run all jobs at once, each in its host's namespace, and return their results.
 
     Raises:

@@ -88,7 +88,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
         if len(border_regions) < len(self.borders):
             raise ValueError("a region has one border at most")
 
-    def slower(self, divisor: int) -> "Topology":
+    def slower(self, divisor: int) -> Topology:
         """Return the same network with every rate divided. Delays and the draining times of queues do not change."""
         hosts = tuple(
             msgspec.structs.replace(host, rate_bps=host.rate_bps // divisor, down_bps=host.down_bps // divisor)

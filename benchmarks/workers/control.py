@@ -50,7 +50,7 @@ class WorkerProcess:
         """Receive the worker's next reply. Raises BenchError if the worker has failed or died."""
         try:
             reply = self.connection.recv()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             raise self.exit_error() from None
         if isinstance(reply, BenchError):
             raise reply

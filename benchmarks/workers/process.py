@@ -42,7 +42,7 @@ def main(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
     multiprocessing.set_start_method("fork", force=True)
     try:
         uvloop.run(_serve(plan, rank, folder, connection))
-    except (EOFError, BrokenPipeError):
+    except EOFError, BrokenPipeError:
         process_group.kill(os.getpid())  # the harness is gone, and the watching thread may not get another turn
     except Exception as error:  # noqa: BLE001 (this supervises foreign code, and reports any failure in one line)
         cause = (str(error).strip() or "no message").splitlines()[0]

@@ -194,7 +194,9 @@ def _print_version(is_requested: bool) -> None:
 @app.callback()
 def options(
     context: typer.Context,
-    version: Annotated[bool, typer.Option("--version", callback=_print_version, help="Show the version.")] = False,
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, description="Show the version.")
+    ] = False,
 ) -> None:
     if context.invoked_subcommand in _NOT_ON_WINDOWS:
         refuse_on_windows(f"`tapestry {shell_word(context.invoked_subcommand)}`")

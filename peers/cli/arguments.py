@@ -29,10 +29,13 @@ _THOUSANDS_SEPARATOR = re.compile(r"[,_ '](?=\d{3}(?:[,_ ']\d{3})*$)")
 _NUMBER_AND_SUFFIX = re.compile(r"(\d{1,20}(?:\.\d{1,9}(?=\D))?(?:e\+?\d{1,2})?) ?([kmbgt]?)")
 _SUFFIX_FACTORS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
-TierOption = Annotated[str, typer.Option(help="Who the data sets are shown to: public or consortium.")]
+TierOption = Annotated[str, typer.Option(description="Who the data sets are shown to: public or consortium.")]
 """An option of the commands that sign a statement. `parse_tier` parses it."""
 CountryOption = Annotated[
-    str, typer.Option(metavar="COUNTRY", help="The country whose law applies to its data: a name or an ISO 3166 code.")
+    str,
+    typer.Option(
+        metavar="COUNTRY", description="The country whose law applies to its data: a name or an ISO 3166 code."
+    ),
 ]
 """An option of the commands that sign a passport."""
 

@@ -17,10 +17,10 @@ from swarm.sovereignty.policy import POLICY_NAME, read_policy
 if TYPE_CHECKING:
     from swarm.node.discovery.known_runs import RunAtAddress
 
-_RunId = Annotated[str | None, typer.Option(help="Refuse any other run than this one. HOST:PORT needs it.")]
+_RunId = Annotated[str | None, typer.Option(description="Refuse any other run than this one. HOST:PORT needs it.")]
 
 
-def resolve_peer_options(options: PeerOptions) -> "tuple[PeerOptions, RunAtAddress | None]":
+def resolve_peer_options(options: PeerOptions) -> tuple[PeerOptions, RunAtAddress | None]:
     """Return a peer's options with invites in place of addresses, and the run at the argument's address, if any.
 
     That run is not remembered yet, because the user has still to agree to it.

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from peers.data.unreadable import UnreadableFiles
     from swarm.sovereignty.files.labelling import LabelledFile
 
-app = typer.Typer(help="See what a peer would train on, before it does.")
+app = typer.Typer(description="See what a peer would train on, before it does.")
 _CONTROL_SYMBOLS = {
     **{code: chr(0x2400 + code) for code in range(32) if chr(code) not in "\n\t"},
     **dict.fromkeys(range(0x7F, 0xA0), "\ufffd"),
@@ -44,21 +44,28 @@ _MAX_FILES_PER_REASON = 20
 
 @app.command("show")
 def show_data(
-    folder: Annotated[Path, typer.Argument(help="Data folder, as for `tapestry join --data`, or a file to print.")],
+    folder: Annotated[
+        Path, typer.Argument(description="Data folder, as for `tapestry join --data`, or a file to print.")
+    ],
     policy: Annotated[
-        Path | None, typer.Option(help="Policy file that labels the data, instead of the folder's.")
+        Path | None, typer.Option(description="Policy file that labels the data, instead of the folder's.")
     ] = None,
-    text: Annotated[bool, typer.Option("--text", help="Print the text itself, as a trainer gets it.")] = False,
+    text: Annotated[bool, typer.Option("--text", description="Print the text itself, as a trainer gets it.")] = False,
     file: Annotated[
         Path | None,
-        typer.Option(metavar="PATH", help="Print the text of only this file of the folder, even if it is left out."),
+        typer.Option(
+            metavar="PATH", description="Print the text of only this file of the folder, even if it is left out."
+        ),
     ] = None,
     tokenizer: Annotated[
         Path | None,
-        typer.Option(metavar="MODEL", help="Try conversations with this model's chat template: a folder or an id."),
+        typer.Option(
+            metavar="MODEL", description="Try conversations with this model's chat template: a folder or an id."
+        ),
     ] = None,
     sequence_length: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="With --tokenizer: count conversations beyond this context.")
+        int | None,
+        typer.Option(metavar="N", ge=1, description="With --tokenizer: count conversations beyond this context."),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -79,7 +86,7 @@ def show_data(
         _show_preview(preview, census, as_json=as_json)
         return
 
-    def show(selection: "DataSelection") -> None:
+    def show(selection: DataSelection) -> None:
         census = _with_model(Census(selection.for_peer()), tokenizer, sequence_length)
         _show_folder(selection, census, with_text=text, as_json=as_json)
 
@@ -90,7 +97,7 @@ def show_data(
     show(selection)
 
 
-def _show_unlabelled(folder: Path, show: Callable[["DataSelection"], None]) -> NoReturn:
+def _show_unlabelled(folder: Path, show: Callable[[DataSelection], None]) -> NoReturn:
     """Show a folder under the suggested policy, and then raise the error that asks the user to save that policy."""
     from peers.data.choice import select_by_policy
     from peers.data.new_policy import format_policy
@@ -106,7 +113,7 @@ def _show_unlabelled(folder: Path, show: Callable[["DataSelection"], None]) -> N
     raise missing_policy_error(folder, format_policy(datasets).rstrip())
 
 
-def _show_folder(selection: "DataSelection", census: "Census", *, with_text: bool, as_json: bool) -> None:
+def _show_folder(selection: DataSelection, census: Census, *, with_text: bool, as_json: bool) -> None:
     """Read all files, and print their report or their text. Raise DataError afterwards if any cannot be read."""
     from peers.data.duplicates import Duplicates
     from peers.data.gather import DataFile
@@ -128,7 +135,7 @@ def _show_folder(selection: "DataSelection", census: "Census", *, with_text: boo
     unreadable.raise_if_any()
 
 
-def _with_model(census: "Census", tokenizer: Path | None, sequence_length: int | None) -> "Census":
+def _with_model(census: Census, tokenizer: Path | None, sequence_length: int | None) -> Census:
     """Return a census that tries conversations with the chat template of a model, if one is named."""
     from peers.data.chat import ModelCheck
     from peers.models.locate import resolve
@@ -140,7 +147,7 @@ def _with_model(census: "Census", tokenizer: Path | None, sequence_length: int |
     return replace(census, template=check.template, sequence_length=sequence_length)
 
 
-def _show_preview(preview: "Preview", census: "Census", *, as_json: bool) -> None:
+def _show_preview(preview: Preview, census: Census, *, as_json: bool) -> None:
     """Print the text of one file, and on stderr what a peer does with it and what it lacks."""
     from peers.documents.remarks import Unreadable, UnreadableError
 
@@ -165,7 +172,7 @@ def _show_preview(preview: "Preview", census: "Census", *, as_json: bool) -> Non
 
 
 def _read_report(
-    selection: "DataSelection", census: "Census", unreadable: "UnreadableFiles", *, with_text: bool
+    selection: DataSelection, census: Census, unreadable: UnreadableFiles, *, with_text: bool
 ) -> dict[str, Any]:
     """Read every file, and return what was found as fields for `--json`."""
     from rich.console import Console
@@ -179,7 +186,7 @@ def _read_report(
     total_bytes = selection.size_bytes + sum(file.size_bytes for file in selection.evaluation_text)
     with show_progress(Console(stderr=True), "reading the data", total_bytes) as progress:
 
-        def describe_readable(files: "Sequence[LabelledFile]", census: "Census") -> list[dict[str, Any]]:
+        def describe_readable(files: Sequence[LabelledFile], census: Census) -> list[dict[str, Any]]:
             entries: list[dict[str, Any]] = []
             for file in files:
                 with unreadable.noting_errors(file):
@@ -222,7 +229,7 @@ def _read_report(
     }
 
 
-def _require_usable_somewhere(selection: "DataSelection") -> None:
+def _require_usable_somewhere(selection: DataSelection) -> None:
     """Refuse data that no run and no country would allow. A peer checks more, since it has a charter and a passport."""
     per_file = [restrictions_of(file.dataset, selection.rules.isolation) for file in selection.trained]
     combined = join_all(per_file)
@@ -241,7 +248,7 @@ def _require_usable_somewhere(selection: "DataSelection") -> None:
         raise PolicyError(f"no run can give the protection {Privacy.ENCLAVE} yet", Reason.PRIVACY_MISSING)
 
 
-def _policy_warnings(selection: "DataSelection") -> list[str]:
+def _policy_warnings(selection: DataSelection) -> list[str]:
     """Return warnings about data that is bound to an unknown country, or that would be trained on in vain."""
     from peers.data.policy_help import UNKNOWN_RESIDENCY
 
@@ -262,7 +269,7 @@ def _policy_warnings(selection: "DataSelection") -> list[str]:
     return warnings
 
 
-def _no_text_error(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
+def _no_text_error(files: Sequence[LabelledFile], census: Census) -> DataError:
     names = ", ".join(file.path.name for file in files[:_MAX_FILES_IN_ERROR])
     if len(files) > _MAX_FILES_IN_ERROR:
         names += ", ..."
@@ -317,7 +324,7 @@ def _format_counts(counts: dict[str, Any]) -> str:
     return ", ".join(parts)
 
 
-def _print_texts(selection: "DataSelection", census: "Census", unreadable: "UnreadableFiles") -> None:
+def _print_texts(selection: DataSelection, census: Census, unreadable: UnreadableFiles) -> None:
     """Print the text of all training files. On a terminal, each file's name comes before it, on stderr."""
     from peers.data.accounting import relative_name
     from peers.data.gather import DataFile
@@ -334,7 +341,7 @@ def _print_texts(selection: "DataSelection", census: "Census", unreadable: "Unre
     census.accounting.print_notes()
 
 
-def _print_text(file: "DataFile", census: "Census") -> bool:
+def _print_text(file: DataFile, census: Census) -> bool:
     """Print the exact bytes that a trainer reads, or the turns, and return whether there are any.
 
     On a terminal, control characters become symbols.

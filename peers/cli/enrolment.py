@@ -20,7 +20,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from types import UnionType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import typer
 
@@ -82,7 +82,6 @@ _MAX_COUNTRY_NAMES = 8
 _ANSWER_LIMIT_S = 20.0
 _SILENT_RETRIES = 2
 """This many failures are not reported, because the node is away for a moment when the draft becomes a run."""
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -306,7 +305,7 @@ class _Enrolment:
             print_message(text)
             self._last_message = text
 
-    def _talk_to_node(self, work: Callable[[Ask], Awaitable[T]]) -> T:
+    def _talk_to_node[T](self, work: Callable[[Ask], Awaitable[T]]) -> T:
         """Run `work` with a function that sends requests to the bootstrap node.
 
         It dials with a throw-away key, like every command that only visits a run.
@@ -316,14 +315,14 @@ class _Enrolment:
 
         addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
 
-        async def work_on(network: "Network") -> T:
+        async def work_on(network: Network) -> T:
             return await work(partial(self._ask_node, network, addresses))
 
         with fresh_identity() as key:
             return run_until_signal(run_as_client(key, work_on))
 
     async def _ask_node(
-        self, network: "Network", addresses: "list[Multiaddr]", request: wire.Frame, expected: UnionType
+        self, network: Network, addresses: list[Multiaddr], request: wire.Frame, expected: UnionType
     ) -> Any:
         """Send a request to the bootstrap node, and return its answer. A node that has answered once is awaited."""
         from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error

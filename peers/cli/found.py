@@ -34,33 +34,36 @@ _TRAINING_PANEL = "Training settings (chosen from the model, if left out)"
 
 
 def _training(metavar: str, text: str, minimum: float | None = None, maximum: float | None = None) -> Any:
-    return option(_TRAINING_PANEL, metavar, text, min=minimum, max=maximum)
+    return option(_TRAINING_PANEL, metavar, text, ge=minimum, le=maximum)
 
 
 def found(
     folder: Annotated[
-        Path, typer.Argument(help="Where to put the run's charter, keys and weights; must not exist yet.")
+        Path, typer.Argument(description="Where to put the run's charter, keys and weights; must not exist yet.")
     ],
-    name: Annotated[str, typer.Option(metavar="TEXT", help="Name of the run, for people.")],
+    name: Annotated[str, typer.Option(metavar="TEXT", description="Name of the run, for people.")],
     config: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A transformers config (JSON) of any causal LM; if left out, the largest model that --gpu-gb holds.",
+            description="A transformers config (JSON) of any causal LM; if left out, the largest "
+            "model that --gpu-gb holds.",
         ),
     ] = None,
     adopt: Annotated[
         Path | None,
         typer.Option(
             metavar="MODEL",
-            help="A Hugging Face id (owner/name, or with @revision), a model folder, or your own safetensors file.",
+            description="A Hugging Face id (owner/name, or with @revision), a model folder, or "
+            "your own safetensors file.",
         ),
     ] = None,
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
             metavar="DIR[=SHARE]",
-            help="Open text that peers get from the run, made by `tapestry corpus pack`. Repeat for more. Shares, such "
+            description="Open text that peers get from the run, made by `tapestry corpus pack`. Repeat for more. "
+            "Shares, such "
             "as 30%, follow the sizes if left out.",
         ),
     ] = None,
@@ -68,18 +71,21 @@ def found(
         Path | None,
         typer.Option(
             metavar="DIR[=SHARE]",
-            help="General text against forgetting, mixed even into private text, at 25%.",
+            description="General text against forgetting, mixed even into private text, at 25%.",
         ),
     ] = None,
     open_: Annotated[
-        bool, typer.Option("--open", help="Anyone with the invite may join and vote. Else you admit each machine.")
+        bool,
+        typer.Option("--open", description="Anyone with the invite may join and vote. Else you admit each machine."),
     ] = False,
     public: Annotated[
-        bool, typer.Option("--public", help="Like --open, but only the peers that you admit vote and lead.")
+        bool, typer.Option("--public", description="Like --open, but only the peers that you admit vote and lead.")
     ] = False,
     tokens: Annotated[
         str | None,
-        typer.Option(metavar="N", help="Tokens of all peers together, such as 20B; chosen for the run if left out."),
+        typer.Option(
+            metavar="N", description="Tokens of all peers together, such as 20B; chosen for the run if left out."
+        ),
     ] = None,
     mode: Annotated[
         Literal["diloco", "gradient"],
@@ -87,7 +93,8 @@ def found(
             "--mode",
             rich_help_panel=_TRAINING_PANEL,
             metavar="MODE",
-            help="diloco averages the weights after many steps. gradient averages every step's gradients, as DDP does, "
+            description="diloco averages the weights after many steps. "
+            "gradient averages every step's gradients, as DDP does, "
             "and needs fast links and open data.",
         ),
     ] = "diloco",
@@ -109,15 +116,15 @@ def found(
     ] = False,
     epsilon: Annotated[
         float | None,
-        _members("X", "Differential privacy for all, with this budget, such as 8.", min=0.1, max=rules.MAX_EPSILON),
+        _members("X", "Differential privacy for all, with this budget, such as 8.", ge=0.1, le=rules.MAX_EPSILON),
     ] = None,
     faults: Annotated[
         int | None,
         _members(
             "F",
             "Dishonest members to tolerate, which takes 3F + 1 members; 1 from four members on, if left out.",
-            min=0,
-            max=rules.MAX_FAULTS,
+            ge=0,
+            le=rules.MAX_FAULTS,
         ),
     ] = None,
     region: Annotated[
@@ -128,8 +135,8 @@ def found(
         _members(
             "N",
             "Plan this many rounds of equal steps, instead of --tokens. Peers train on until `tapestry run finish`.",
-            min=1,
-            max=10**6,
+            ge=1,
+            le=10**6,
         ),
     ] = None,
     wait: Annotated[
@@ -173,14 +180,14 @@ def found(
     outer_lr: Annotated[float | None, _training("X", "The rate of that plug-in.", 0, rules.MAX_RATE)] = None,
     gpu_gb: Annotated[float, _training("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
     monthly_gb: Annotated[
-        float | None, _costs("G", "Lengthen rounds until a PC needs at most this traffic a month.", min=0.1, max=1e6)
+        float | None, _costs("G", "Lengthen rounds until a PC needs at most this traffic a month.", ge=0.1, le=1e6)
     ] = None,
     keep_training: Annotated[
         bool, _costs(None, "Continue after the planned tokens, instead of resting.", "--keep-training")
     ] = False,
     peers: expected_swarm.PeersOption = None,
     tflops: expected_swarm.TflopsOption = None,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Print all settings and predictions.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", description="Print all settings and predictions.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Begin a run: keys, a signed charter and initial weights in one folder. Prints its plan and the next command.

@@ -19,11 +19,12 @@ DocumentsOption = Annotated[
     list[Path] | None,
     typer.Option(
         "--documents",
-        help="Amendments and revocations in force: a file, or a folder of them such as a peer's STATE/governance. "
+        description="Amendments and revocations in force: a file, or a folder of them such as a "
+        "peer's STATE/governance. "
         "Repeat for more.",
     ),
 ]
-CharterOption = Annotated[Path, typer.Option("--charter", help="The run's founding charter.")]
+CharterOption = Annotated[Path, typer.Option("--charter", description="The run's founding charter.")]
 
 
 def read_rules(charter: Path, documents: list[Path] | None) -> Rules:

@@ -36,7 +36,7 @@ class ProgressReporter:
         """Set the current activity, or clear it with an empty text. This is cheap enough to call at every change."""
         self._activity = text
 
-    def __enter__(self) -> "ProgressReporter":
+    def __enter__(self) -> ProgressReporter:
         self._thread.start()
         return self
 

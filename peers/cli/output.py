@@ -34,7 +34,7 @@ _INVITE_PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
 _MIN_INVITE_LENGTH = 100
 """Every invite has more characters than this."""
 _MAX_INVITE_PIECES = 64
-JsonFlag = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout; logs go to stderr.")]
+JsonFlag = Annotated[bool, typer.Option("--json", description="Print one JSON document on stdout; logs go to stderr.")]
 
 FAILED = 1
 WRONG_USAGE = 2
@@ -105,7 +105,7 @@ class TapestryGroup(TyperGroup):
             code: object = super().main(
                 argv, prog_name or "tapestry", complete_var, False, windows_expand_args, **extra
             )
-        except (KeyboardInterrupt, Abort):
+        except KeyboardInterrupt, Abort:
             code = INTERRUPTED
         except TyperException as error:
             _fail(_explain_syntax_error(error, argv), error.exit_code)

@@ -24,7 +24,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.text.escaping import printable, shell_word
 
-app = typer.Typer(help="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
+app = typer.Typer(description="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
 
 _REFUSAL_CAUSES = {
     Reason.WRONG_RUN: "it is for another run than this charter's",
@@ -40,26 +40,30 @@ _REFUSAL_CAUSES = {
 _MIN_KEY_ID_LETTERS = 40
 """A shorter `--member` is taken for a name."""
 _ValidDays = Annotated[
-    int | None, typer.Option(min=1, max=36_500, help="Days until the passport expires; as long as the run if left out.")
+    int | None,
+    typer.Option(ge=1, le=36_500, description="Days until the passport expires; as long as the run if left out."),
 ]
 
 
 @app.command("revoke")
 def revoke(
-    file: Annotated[Path, typer.Argument(help="Where to write the revocation; one that exists is signed as well.")],
+    file: Annotated[
+        Path, typer.Argument(description="Where to write the revocation; one that exists is signed as well.")
+    ],
     charter: CharterOption,
-    identity: Annotated[Path, typer.Option(help="Key file of a member in force.")],
-    peer: Annotated[str | None, typer.Option(help="Peer id whose passports are withdrawn.")] = None,
-    passport: Annotated[Path | None, typer.Option(help="The one passport that is withdrawn.")] = None,
+    identity: Annotated[Path, typer.Option(description="Key file of a member in force.")],
+    peer: Annotated[str | None, typer.Option(description="Peer id whose passports are withdrawn.")] = None,
+    passport: Annotated[Path | None, typer.Option(description="The one passport that is withdrawn.")] = None,
     member: Annotated[
         str | None,
         typer.Option(
-            help="Name or key id of the member whose passports are withdrawn, all of them if --peer is left out; "
+            description="Name or key id of the member whose passports are withdrawn, all of them "
+            "if --peer is left out; "
             "by default, you."
         ),
     ] = None,
     reason: Annotated[
-        str, typer.Option(help="Why, in a sentence that every peer shows; required for a new file.")
+        str, typer.Option(description="Why, in a sentence that every peer shows; required for a new file.")
     ] = "",
     documents: DocumentsOption = None,
     json: JsonFlag = False,
@@ -166,14 +170,14 @@ def _issuer_named(rules: Rules, typed: str) -> PeerId:
 
 @app.command("issue")
 def issue(
-    out: Annotated[Path, typer.Argument(help="Where to write the passport; must not exist yet.")],
+    out: Annotated[Path, typer.Argument(description="Where to write the passport; must not exist yet.")],
     charter: CharterOption,
-    identity: Annotated[Path, typer.Option(help="Key file of the member that owns the peer.")],
-    peer: Annotated[str, typer.Option(help="Peer id of the peer that is admitted.")],
+    identity: Annotated[Path, typer.Option(description="Key file of the member that owns the peer.")],
+    peer: Annotated[str, typer.Option(description="Peer id of the peer that is admitted.")],
     jurisdiction: arguments.CountryOption,
     valid_days: _ValidDays = None,
     observer: Annotated[
-        bool, typer.Option("--observer", help="For somebody who watches: it may take no part and see no update.")
+        bool, typer.Option("--observer", description="For somebody who watches: it may take no part and see no update.")
     ] = False,
     documents: DocumentsOption = None,
     json: JsonFlag = False,
@@ -202,7 +206,7 @@ def _issue_passport(
 
 @app.command("verify")
 def verify(
-    file: Annotated[Path, typer.Argument(help="A passport file.")],
+    file: Annotated[Path, typer.Argument(description="A passport file.")],
     charter: CharterOption,
     documents: DocumentsOption = None,
     json: JsonFlag = False,
@@ -234,10 +238,14 @@ def _describe_passport(signed: SignedPassport) -> str:
 
 
 def admit(
-    peer: Annotated[str, typer.Argument(metavar="PEERID", help="What `tapestry join` shows on the waiting machine.")],
-    identity: Annotated[Path, typer.Option(help="Key file of the member that answers for the peer.")],
+    peer: Annotated[
+        str, typer.Argument(metavar="PEERID", description="What `tapestry join` shows on the waiting machine.")
+    ],
+    identity: Annotated[Path, typer.Option(description="Key file of the member that answers for the peer.")],
     jurisdiction: arguments.CountryOption,
-    invite: Annotated[str, typer.Option(help="The run's invite; the line that the waiting machine shows has it.")],
+    invite: Annotated[
+        str, typer.Option(description="The run's invite; the line that the waiting machine shows has it.")
+    ],
     valid_days: _ValidDays = None,
     as_json: JsonFlag = False,
 ) -> None:

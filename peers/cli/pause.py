@@ -15,7 +15,7 @@ from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, UsageError
 
 StateOption = Annotated[
-    Path | None, typer.Option(help="State folder of one peer; all in their default folders if left out.")
+    Path | None, typer.Option(description="State folder of one peer; all in their default folders if left out.")
 ]
 _PAUSE_LIMIT_S = 10.0
 _POLL_S = 0.1

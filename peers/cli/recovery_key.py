@@ -32,7 +32,7 @@ def make_recovery_key(state: Path, file: Path) -> PeerId:
     public_file = state / _PUBLIC_KEY_NAME
     try:
         return parse_peer_id(public_file.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         key = Identity.load_or_make(file).peer_id
     write_document(public_file, key.encode(), IdentityError)
     return key

@@ -35,7 +35,7 @@ from swarm.runtime.install_commands import hub_login_command
 from swarm.storage.disk import replace_file
 from swarm.text.escaping import is_printable
 
-app = typer.Typer(help="Take part in the background, also after a logout or a reboot.")
+app = typer.Typer(description="Take part in the background, also after a logout or a reboot.")
 
 # A service starts without the shell's variables, so it is given those with which `install` has checked the machine.
 # They are chosen by library rather than by name, because every release of a library adds some.
@@ -208,7 +208,7 @@ app.command()(install)
 @app.command()
 def remove(
     delete: Annotated[
-        bool | None, typer.Option("--delete/--keep", help="The peer's files; a terminal is asked if left out.")
+        bool | None, typer.Option("--delete/--keep", description="The peer's files; a terminal is asked if left out.")
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:

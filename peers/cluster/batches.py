@@ -8,13 +8,11 @@ ranks begin with the batches 0 of stream 0, 0 of stream 1, and 1 of stream 0.
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Generic, TypeVar
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
-class Batches(Generic[T]):
+class Batches[T]:
     """An iterator over one rank's batches."""
 
     def __init__(

@@ -97,7 +97,7 @@ class Gateway:
         self._heartbeat = _Heartbeat(self.path, self._status_fields, is_writer=self._ranks.rank == 0)
         self._tensors, self._own_boxes, self._names_to_save = survey_tensors(engine, self._ranks)
 
-    def __enter__(self) -> "Gateway":
+    def __enter__(self) -> Gateway:
         """Wait for the gateway's first start, and announce the job in its folder. Raises GatewayError."""
         self._run_id = await_gateway(self._folder).get("run", "")
         try:

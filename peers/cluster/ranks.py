@@ -7,14 +7,13 @@ fail runs inside `RankGroup.failing_together`.
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 _FAILURES = (OSError, LookupError, TypeError, ValueError)
 """The errors of files and orders. Any other one ends the job, because its ranks may be in different collectives."""
-T = TypeVar("T")
 
 
 class OrderError(Exception):
@@ -52,14 +51,14 @@ class RankGroup:
             dist.all_reduce(count, group=self._group)
         return bool(count)
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Return the values of all ranks on rank 0, and an empty list elsewhere."""
         values = [value] * self.size if self.rank == 0 else []
         if self.size > 1:
             dist.gather_object(value, values or None, 0, self._group)
         return values
 
-    def broadcast(self, value: T) -> T:
+    def broadcast[T](self, value: T) -> T:
         """Return rank 0's value on all ranks."""
         values = [value]
         if self.size > 1:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -25,7 +25,6 @@ _FIRST_NOTICE_S = 10.0
 _GROUP_ALL = 0o070
 _GROUP_READ = 0o040
 _log = logging.getLogger(f"{__package__}.job")  # a site configures one logger for all of the job's messages
-T = TypeVar("T")
 
 
 def make_group_folder(path: Path) -> None:
@@ -76,7 +75,7 @@ def write_atomically(path: Path, content: bytes | bytearray) -> int:
     return len(content)
 
 
-def retry(attempt: Callable[[], T], awaited: str, limit_s: float) -> T:
+def retry[T](attempt: Callable[[], T], awaited: str, limit_s: float) -> T:
     """Repeat an attempt to read a file until it succeeds. After `limit_s`, or without permission, raise its error."""
     backoff = back_off(awaited)
     while True:
@@ -84,7 +83,7 @@ def retry(attempt: Callable[[], T], awaited: str, limit_s: float) -> T:
             return attempt()
         except PermissionError:
             raise
-        except (OSError, ValueError):
+        except OSError, ValueError:
             waited_s = next(backoff)
             if waited_s > limit_s:
                 raise

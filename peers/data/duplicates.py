@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from blake3 import blake3
 
@@ -31,7 +30,6 @@ DUPLICATE_REMARKS = (_KEPT, _DROPPED, _EVALUATED)
 _HELD_OUT = -1
 """The file number under which the digests of all evaluation files are stored."""
 _DIGEST_BYTES = 16
-T = TypeVar("T")
 
 
 class Duplicates:
@@ -121,7 +119,7 @@ class Duplicates:
                 if may_drop and should_keep:
                     yield from read()
 
-    def rows(self, file: DataFile, rows: Iterable[T]) -> Iterator[T]:
+    def rows[T](self, file: DataFile, rows: Iterable[T]) -> Iterator[T]:
         """Yield conversations or preference pairs, without the duplicates that must be dropped.
 
         A string is the `Cause` for which a row was skipped, and always passes.

@@ -107,7 +107,7 @@ def digest_of(used: Sequence[DataUsed]) -> str:
 def _read_cache(state: Path) -> dict[str, Fingerprint]:
     try:
         return msgspec.json.decode((state / CACHE_NAME).read_bytes(), type=dict[str, Fingerprint])
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return {}  # the files are simply hashed again
 
 

@@ -15,7 +15,7 @@ from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import blake3
 import msgspec
@@ -44,7 +44,6 @@ _MAX_SCORED = 256
 """The maximum number of held-out files that are scored."""
 _COPY_NAME = re.compile(r"[0-9a-f]{64}\.(txt|part)")
 _SEE_ALL_UNREADABLE = "`tapestry data show` names all such documents, and says how to continue without them"
-T = TypeVar("T")
 Parts = Iterator[tuple[bytes, bool]]
 """A file's text as successive pieces of UTF-8, each with whether it ends a document."""
 
@@ -65,13 +64,13 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     """How many parts of the path are within the data folder, or 0 if that is unknown."""
 
     @classmethod
-    def of(cls, file: LabelledFile) -> "DataFile":
+    def of(cls, file: LabelledFile) -> DataFile:
         """Describe a labelled file."""
         whole_file = cls.at(file.path.absolute(), file.dataset)
         return msgspec.structs.replace(whole_file, excluded_mails=file.excluded_mails, depth=file.depth)
 
     @classmethod
-    def at(cls, path: Path | str, dataset: Dataset) -> "DataFile":
+    def at(cls, path: Path | str, dataset: Dataset) -> DataFile:
         """Describe the file at a path, which belongs to this data set."""
         return cls(
             path=os.fsencode(path),
@@ -170,7 +169,7 @@ def parts_of(file: DataFile, progress: Callable[[int], None] | None = None, rema
     return read_from(file, lambda source: parts_in(source, file, remarks), progress)
 
 
-def read_from(
+def read_from[T](
     file: DataFile, read: Callable[[BinaryIO], Iterator[T]], progress: Callable[[int], None] | None
 ) -> Iterator[T]:
     """Open a file, and yield what `read` finds in it. `progress` is called as in `parts_of`. Raises DataError."""

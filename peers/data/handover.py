@@ -130,6 +130,6 @@ class ReadProgress:
         try:
             count = int(self._path.read_text(encoding="utf-8"))
             remove_file(self._path)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return count

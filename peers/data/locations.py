@@ -37,7 +37,7 @@ def find_location(charter: Path, digest: str) -> Path | None:
     try:
         locations = json.loads(read_file(charter.with_suffix(_LOCATIONS_SUFFIX)) or b"{}")
         paths = msgspec.convert(locations, dict[str, list[str]]).get(digest, [])
-    except (ValueError, msgspec.ValidationError):
+    except ValueError, msgspec.ValidationError:
         return None
 
     for path in paths:

@@ -101,7 +101,7 @@ def find_data_folder(state: Path) -> tuple[Path, Path | None] | None:
     """Return the data folder and any separate policy file of a peer's last start, or None if they are not known."""
     try:
         known = msgspec.json.decode((state / _LIST_NAME).read_bytes(), type=_KnownFiles)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return None
     policy = Path(os.fsdecode(known.policy)) if known.policy else None
     return Path(os.fsdecode(known.folder)), policy
@@ -113,7 +113,7 @@ def find_new_files(state: Path) -> NewFiles | None:
         known = msgspec.json.decode((state / _LIST_NAME).read_bytes(), type=_KnownFiles)
         folder = Path(os.fsdecode(known.folder))
         listing = list_folder(folder, enter_hidden=False)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError, TapestryError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError, TapestryError:
         return None  # The peer's next start reports a folder that cannot be listed.
 
     paths = [file.path for file in listing.files]

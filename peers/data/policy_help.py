@@ -129,7 +129,7 @@ def _missing_keys(path: Path, jurisdiction: str | None) -> list[str]:
     """Return each table's missing keys with example values, or nothing if the file is too broken to tell."""
     try:
         document: dict[str, Any] = msgspec.toml.decode(decode_document(path.read_bytes()))
-    except (OSError, NotTextError, msgspec.DecodeError, ValueError, RecursionError):
+    except OSError, NotTextError, msgspec.DecodeError, ValueError, RecursionError:
         return []
     if document.get("version", POLICY_VERSION) != POLICY_VERSION:
         return []  # another version has other keys

@@ -34,7 +34,7 @@ prefix whose tokens are then removed.
 class TextTokenizer:
     """A tokenizer that treats the strings of its special tokens as ordinary text."""
 
-    tokenizer: "Tokenizer"
+    tokenizer: Tokenizer
     reserved: frozenset[int] = frozenset()
     """Further tokens that no text may become."""
 
@@ -59,7 +59,7 @@ class TextTokenizer:
             return json.loads(self.tokenizer.to_str())["model"].get("unk_id")
         return model.unk_token and self.tokenizer.token_to_id(model.unk_token)
 
-    def reserving(self, *tokens: int | None) -> "TextTokenizer":
+    def reserving(self, *tokens: int | None) -> TextTokenizer:
         """Return a tokenizer in which no text becomes one of these tokens either, whether they are special or not."""
         return TextTokenizer(self.tokenizer, self.reserved | {token for token in tokens if token is not None})
 

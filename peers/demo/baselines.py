@@ -100,7 +100,8 @@ class Replay:
             for peer_id in contributors:
                 load_vector(steps[peer_id].model, base_N)
                 self._train(steps[peer_id], batches[peer_id], round_number, self.charter.training.inner_steps)
-            mean_N = np.mean([base_N - flatten_parameters(steps[peer_id].model) for peer_id in contributors], axis=0)
+            updates = [base_N - flatten_parameters(steps[peer_id].model) for peer_id in contributors]
+            mean_N = np.mean(updates, axis=0, dtype=np.float32)
             rule.step(base_N, state_VN, mean_N, round_number, peers=len(contributors))
 
         model = deepcopy(self.untrained)

@@ -11,27 +11,32 @@ from peers.cli.output import JsonFlag, print_result
 
 def demo(
     rounds: Annotated[
-        int, typer.Option(min=1, max=1000, help="Rounds to commit; with 5 or more a peer joins and one is killed.")
+        int, typer.Option(ge=1, le=1000, description="Rounds to commit; with 5 or more a peer joins and one is killed.")
     ] = 25,
-    out: Annotated[Path, typer.Option(help="Folder for the report and everything behind it.")] = Path("tapestry-demo"),
-    seed: Annotated[int, typer.Option(min=0, help="Seed of the initial weights and of the order of data.")] = 0,
+    out: Annotated[Path, typer.Option(description="Folder for the report and everything behind it.")] = Path(
+        "tapestry-demo"
+    ),
+    seed: Annotated[int, typer.Option(ge=0, description="Seed of the initial weights and of the order of data.")] = 0,
     data: Annotated[
         Path | None,
         typer.Option(
-            help="Instead of Debian texts: a folder with eu/, east-asia/, southeast-asia/, each with a policy.toml."
+            description="Instead of Debian texts: a folder with eu/, east-asia/, southeast-asia/, "
+            "each with a policy.toml."
         ),
     ] = None,
     privacy: Annotated[
         Literal["dp", "secagg"] | None,
         typer.Option(
-            help="A privacy tier for all text: dp trains under differential privacy, secagg masks inside each region, "
+            description="A privacy tier for all text: dp trains under differential privacy, secagg "
+            "masks inside each region, "
             "among three members."
         ),
     ] = None,
     build: Annotated[
         bool,
         typer.Option(
-            "--build", help="In the end every region makes its own model, from the Shared Base and text that it kept."
+            "--build",
+            description="In the end every region makes its own model, from the Shared Base and text that it kept.",
         ),
     ] = False,
     as_json: JsonFlag = False,

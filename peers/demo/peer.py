@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -32,7 +32,6 @@ from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.uses import Privacy
 from swarm.vector.grid import Grid
 
-EventT = TypeVar("EventT")
 _DIGEST_BYTES = 32
 
 
@@ -79,11 +78,11 @@ class PilotPeer:
                     pass
         return new_events
 
-    def find_events(self, event_type: type[EventT]) -> list[EventT]:
+    def find_events[EventT](self, event_type: type[EventT]) -> list[EventT]:
         """Return all events of this type in the history, oldest first."""
         return [stamped.event for stamped in self.history if isinstance(stamped.event, event_type)]
 
-    def find_last_event(self, event_type: type[EventT]) -> EventT | None:
+    def find_last_event[EventT](self, event_type: type[EventT]) -> EventT | None:
         """Return the latest event of this type in the history, or None if there is none."""
         for stamped in reversed(self.history):
             if isinstance(stamped.event, event_type):

@@ -40,7 +40,7 @@ class Screen:
         self._rounds = rounds
         self._live = Live(console=console, refresh_per_second=4, transient=True)
 
-    def __enter__(self) -> "Screen":
+    def __enter__(self) -> Screen:
         if self._console.is_terminal:
             self._live.start()
         return self

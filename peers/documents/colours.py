@@ -24,11 +24,11 @@ class Colour(NamedTuple):
     alpha: float = 1.0
 
     @classmethod
-    def from_bytes(cls, red: int, green: int, blue: int, alpha: int = 255) -> "Colour":
+    def from_bytes(cls, red: int, green: int, blue: int, alpha: int = 255) -> Colour:
         """Return the colour for channels between 0 and 255."""
         return cls(red / 255, green / 255, blue / 255, alpha / 255)
 
-    def over(self, background: "Colour") -> "Colour":
+    def over(self, background: Colour) -> Colour:
         """Return the colour that results from painting this one on an opaque background."""
         remainder = 1 - self.alpha
         return Colour(

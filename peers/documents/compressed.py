@@ -6,7 +6,6 @@ file that expands enormously, is refused, since no real text shrinks that much.
 Throughout, `packed` is the suffix of the file's compression, such as "gz", and is empty for an uncompressed file.
 """
 
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -154,7 +153,8 @@ def _library(packed: Packed) -> _Library:
 
                 return _Library(bz2.BZ2Decompressor, bz2.BZ2File, OSError)
             case "zst":
-                zstd = _zstd()
+                from compression import zstd
+
                 return _Library(zstd.ZstdDecompressor, zstd.ZstdFile, zstd.ZstdError)
             case _:
                 import gzip
@@ -164,12 +164,3 @@ def _library(packed: Packed) -> _Library:
                 return _Library(partial(zlib.decompressobj, gzip_wbits), gzip.open, zlib.error)
     except ImportError:
         raise DecompressionError(f"this Python was built without {_TOOLS[packed]}: unpack the file yourself") from None
-
-
-def _zstd() -> Any:
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
-
-    return zstd

@@ -12,11 +12,10 @@ _IS_OF_ALPHABET = bytes(chr(code) in _ALPHABET for code in range(256))
 _MIN_LINE, _MIN_BARE = 40, 256
 _MAX_HELD = 2**21
 _SIGN, _BREAK = "[A-Za-z0-9+/_-]", r"(?:\s[\s>]{0,16}+|\\n)"
-# On Python 3.11.2, a possessive group keeps what its last, failed repetition has read. `|(?!)` gives that back.
 _RUN = re.compile(
     rf"""(?: (?P<uri> data:[\w/+.;=-]{{0,100}};base64,\ ? (?:{_SIGN}{{0,{_MIN_LINE}}}+{_BREAK})? ) | (?<!{_SIGN}) )
-    {_SIGN}{{{_MIN_LINE},}}+ (?:%(?:2[BF]|3D|0A){_SIGN}*+|(?!))*+
-    (?: (?:{_BREAK}{_SIGN}{{{_MIN_LINE},}}+|(?!))++  # a shorter last line must not be the next word of the text
+    {_SIGN}{{{_MIN_LINE},}}+ (?:%(?:2[BF]|3D|0A){_SIGN}*+)*+
+    (?: (?:{_BREAK}{_SIGN}{{{_MIN_LINE},}}+)++  # a shorter last line must not be the next word of the text
         (?:{_BREAK}(?:{_SIGN}{{4}})*+(?:{_SIGN}{{2,3}}(?==)|(?<={_SIGN})(?=[\r\n)\]"'<]|\Z)))? )?
     ={{0,2}}""",
     re.VERBOSE,

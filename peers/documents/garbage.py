@@ -44,7 +44,6 @@ _MIN_MEANINGLESS_IN_LINE = 8
 _MAX_MEANINGLESS_SHARE = 0.25
 """In a line with both more characters and a larger share than this, the rest is not text either."""
 
-# On Python 3.11.2, a possessive group keeps what its last, failed repetition has read. `|(?!)` gives that back.
 _ESCAPE_SEQUENCE = re.compile(
     r"""
       \x1b\$[()*+]?[@A-H] [^\x1b\n]*+ (?:\x1b\([BJ])?     # ISO 2022: East Asian text, and the switch back to ASCII
@@ -53,9 +52,9 @@ _ESCAPE_SEQUENCE = re.compile(
     | \x0e [!-~ ]++ \x0f                                  # Korean text between shift-out and shift-in
     | \x1b\[ [0-?]*+ [ -/]*+ [@-~]                        # a terminal's colours and cursor movements
     | \x1b\] [^\x07\x1b\n]*+ (?:\x07|\x1b\\)              # a terminal's titles and links
-    | (?:\(cid:\d{1,5}\)|(?!))++                          # glyph numbers, as converters of PDF print them
+    | (?:\(cid:\d{1,5}\))++                               # glyph numbers, as converters of PDF print them
     | =\?[\w-]{2,20}\?[BbQq]\?[!->@-~]{1,200}+\?=         # an encoded word of a mail's header
-    | =[C-F][0-9A-F] (?:(?:=\n|\ )?=[89A-F][0-9A-F]|(?!)){5,}+  # quoted-printable text that is not Latin
+    | =[C-F][0-9A-F] (?:(?:=\n|\ )?=[89A-F][0-9A-F]){5,}+  # quoted-printable text that is not Latin
     """,
     re.VERBOSE,
 )

@@ -32,7 +32,7 @@ def read_sheet(data_folder: Path, link: str) -> bytes | None:
             return None
         with path.open("rb") as file:
             return file.read(MAX_BYTES + 1)
-    except (OSError, ValueError, RuntimeError):  # it is unreadable, lies outside, or is a loop of links
+    except OSError, ValueError, RuntimeError:  # it is unreadable, lies outside, or is a loop of links
         return None
 
 

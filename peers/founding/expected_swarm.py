@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -17,8 +17,6 @@ from peers.founding.options import RunOptions, option
 from peers.founding.throughput import CLUSTER_TFLOPS, USUAL_SWARM
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS
 from swarm.errors import UsageError
-
-_Number = TypeVar("_Number", int, float)
 
 MAX_PEERS = 10_000
 MIN_TFLOPS = 0.001
@@ -30,11 +28,11 @@ _TYPICAL_SPEEDS = f"a gaming GPU has {GPU_TFLOPS:g}, a CPU {CPU_TFLOPS:g}, a clu
 _PANEL = "The expected swarm (asked for in a terminal, if left out)"
 
 PeersOption = Annotated[
-    int | None, option(_PANEL, "N", "Machines that train at once, on average over a day.", min=1, max=MAX_PEERS)
+    int | None, option(_PANEL, "N", "Machines that train at once, on average over a day.", ge=1, le=MAX_PEERS)
 ]
 TflopsOption = Annotated[
     float | None,
-    option(_PANEL, "X", f"Their mean TFLOP/s in training: {_TYPICAL_SPEEDS}.", min=MIN_TFLOPS, max=MAX_TFLOPS),
+    option(_PANEL, "X", f"Their mean TFLOP/s in training: {_TYPICAL_SPEEDS}.", ge=MIN_TFLOPS, le=MAX_TFLOPS),
 ]
 
 
@@ -85,7 +83,9 @@ def _parse_tflops(text: str) -> float:
     return float(text)
 
 
-def _ask_for_number(question: str, parse: Callable[[str], _Number], minimum: float, maximum: float) -> _Number | None:
+def _ask_for_number[Number: (int, float)](
+    question: str, parse: Callable[[str], Number], minimum: float, maximum: float
+) -> Number | None:
     """Ask until the answer is a number within the limits. Return None if the user only presses Enter."""
     while True:
         answer = str(typer.prompt(question, default="", show_default=False)).strip()

@@ -74,7 +74,7 @@ class HubDataset:
                 remedy = f"check the spelling, or log in with `{hub_login_command()}` if it is private"
                 raise UsageError(f"Hugging Face gives no data set {self.repo}: {remedy}") from None
             raise DataError(f"Hugging Face answers {status} for {self.repo}: try again later") from None
-        except (HTTP_ERROR, OSError, ValueError, KeyError, TypeError):  # the last three: a hotel's login page answered
+        except HTTP_ERROR, OSError, ValueError, KeyError, TypeError:  # the last three: a hotel's login page answered
             remedy = "unset HF_HUB_OFFLINE" if constants.HF_HUB_OFFLINE else "check the network"
             raise DataError(f"Hugging Face cannot be reached for {self.repo}: {remedy}, and try again") from None
 
@@ -106,7 +106,7 @@ class HubFile(io.RawIOBase):
         self._position = max(0, origins[whence] + offset)
         return self._position
 
-    def readinto(self, buffer: "WriteableBuffer") -> int:
+    def readinto(self, buffer: WriteableBuffer) -> int:
         if self._position >= self._size_bytes:
             return 0
         if not 0 <= self._position - self._cached_start < len(self._cached):

@@ -22,7 +22,7 @@ _EMPTY_GENESIS = Genesis(peers=())
 
 def option(panel: str | None, metavar: str | None, text: str, *names: str, **settings: Any) -> Any:
     """Declare a Typer option whose help `text` appears in the given panel of `--help`."""
-    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=panel, **settings)
+    return typer.Option(*names, metavar=metavar, description=text, rich_help_panel=panel, **settings)
 
 
 # Each of these declares an option in one panel of `--help`.
@@ -105,17 +105,17 @@ class RunOptions:
 
     is_open: Annotated[bool, _people(None, "Admit volunteers without a member's passport.", "--open")] = False
     mixed: Annotated[bool, _people(None, "Admit members' peers, and volunteers as one member.", "--mixed")] = False
-    valid_days: Annotated[int, _people("N", "Days until the charter expires.", min=1, max=36_500)] = 90
+    valid_days: Annotated[int, _people("N", "Days until the charter expires.", ge=1, le=36_500)] = 90
     threshold: Annotated[
-        int | None, _people("N", "Founder signatures needed; more than two thirds if left out.", min=1)
+        int | None, _people("N", "Founder signatures needed; more than two thirds if left out.", ge=1)
     ] = None
     cap_percent: Annotated[
-        int | None, _people("N", "Largest share of one member; 100 below three members, else 50.", min=1, max=100)
+        int | None, _people("N", "Largest share of one member; 100 below three members, else 50.", ge=1, le=100)
     ] = None
-    amend_threshold: Annotated[int, _people("N", "Members that sign an amendment; 0: more than two thirds.", min=0)] = 0
+    amend_threshold: Annotated[int, _people("N", "Members that sign an amendment; 0: more than two thirds.", ge=0)] = 0
     faults: Annotated[
         int | None,
-        _people("F", "Dishonest members to tolerate. Even 0 turns on verified means.", min=0, max=rules.MAX_FAULTS),
+        _people("F", "Dishonest members to tolerate. Even 0 turns on verified means.", ge=0, le=rules.MAX_FAULTS),
     ] = None
 
     quorum: Annotated[
@@ -133,20 +133,20 @@ class RunOptions:
     mode: Annotated[
         Literal["diloco", "gradient"], _inner("MODE", "diloco averages updates; gradient, gradients for --outer.")
     ] = "diloco"
-    inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps between averages.", min=1)] = None
-    target_tokens: Annotated[int, _inner("N", "End rounds by tokens.", min=0)] = 0
-    round_seconds: Annotated[float | None, _inner("S", "Rounds are due after S seconds.", min=0)] = None
-    batch_size: Annotated[int | None, _inner("N", "Sequences per inner step.", min=1)] = None
-    sequence_length: Annotated[int | None, _inner("N", "Tokens (or bytes) per sequence.", min=1)] = None
+    inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps between averages.", ge=1)] = None
+    target_tokens: Annotated[int, _inner("N", "End rounds by tokens.", ge=0)] = 0
+    round_seconds: Annotated[float | None, _inner("S", "Rounds are due after S seconds.", ge=0)] = None
+    batch_size: Annotated[int | None, _inner("N", "Sequences per inner step.", ge=1)] = None
+    sequence_length: Annotated[int | None, _inner("N", "Tokens (or bytes) per sequence.", ge=1)] = None
     inner_lr: Annotated[float | None, _inner("X", "Inner rate; a safe one with --adopt.")] = None
     inner_optimizer: Annotated[
         Literal["adamw", "muon"] | None,
         _inner("RULE", "adamw; or muon: Muon for the model's inner matrices, AdamW for all else."),
     ] = None
     rounds: Annotated[
-        int | None, _inner("N", "Rounds of the run: the rate falls in the last fifth, or when members amend it.", min=1)
+        int | None, _inner("N", "Rounds of the run: the rate falls in the last fifth, or when members amend it.", ge=1)
     ] = None
-    seed: Annotated[int, _inner("N", "Seed of untrained weights.", min=0)] = 0
+    seed: Annotated[int, _inner("N", "Seed of untrained weights.", ge=0)] = 0
 
     outer: Annotated[
         str, _rounds("RULE", "Outer optimizer, which every peer applies: nesterov, adamw or a plug-in.")
@@ -171,20 +171,20 @@ class RunOptions:
     ] = None
     result_codec: Annotated[Codec | None, _rounds("CODEC", "Codec of means; follows --codec.")] = None
     levels: Annotated[
-        int, _rounds("N", "2: regions reduce among themselves first; 1: all peers are one group.", min=1, max=2)
+        int, _rounds("N", "2: regions reduce among themselves first; 1: all peers are one group.", ge=1, le=2)
     ] = 2
     max_rms: Annotated[
         float, _rounds("X", "Root mean square that no chunk of an update may exceed; more is not counted.")
     ] = 10.0
-    chunk_elements: Annotated[int, _rounds("N", "Size of an all-reduce chunk.", min=1)] = 262_144
+    chunk_elements: Annotated[int, _rounds("N", "Size of an all-reduce chunk.", ge=1)] = 262_144
 
-    link_mbit: Annotated[float, _overlap("X", "Peers' links, in Mbit/s.", min=0.1)] = 20.0
-    phase_seconds: Annotated[float, _overlap("S", "Time for --inner-steps.", min=0.01)] = 200.0
+    link_mbit: Annotated[float, _overlap("X", "Peers' links, in Mbit/s.", ge=0.1)] = 20.0
+    phase_seconds: Annotated[float, _overlap("S", "Time for --inner-steps.", ge=0.01)] = 200.0
     wait: Annotated[bool | None, _overlap(None, "Trainers wait: no overlap.", "--wait/--no-wait")] = None
-    fragments: Annotated[int | None, _overlap("P", "As in Streaming DiLoCo.", min=1)] = None
+    fragments: Annotated[int | None, _overlap("P", "As in Streaming DiLoCo.", ge=1)] = None
 
     min_contributors: Annotated[
-        int, _privacy("N", "Members in an aggregate that crosses a border; fewer than 3 need an option below.", min=1)
+        int, _privacy("N", "Members in an aggregate that crosses a border; fewer than 3 need an option below.", ge=1)
     ] = 3
     single_update_may_cross: Annotated[
         bool,

@@ -54,7 +54,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from io import BufferedReader
 from pathlib import Path
-from typing import Annotated, Literal, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -76,7 +76,6 @@ Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 FileName = Annotated[str, msgspec.Meta(pattern=r"\A[\w.-]{1,200}\.safetensors\Z")]
 Position = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_FILES)]
 """A position in a job's text. Only jobs know what its numbers mean."""
-T = TypeVar("T")
 
 
 class HandOverError(Exception):
@@ -143,7 +142,7 @@ class _Box(NamedTuple):
     shape: tuple[int, ...]
 
 
-def read_json(path: Path, kind: type[T]) -> T | None:
+def read_json[T](path: Path, kind: type[T]) -> T | None:
     """Read a JSON file as `kind`, or return None while it is missing or incomplete. Raises RefusedError."""
     try:
         with _open_regular(path) as file:
@@ -153,7 +152,7 @@ def read_json(path: Path, kind: type[T]) -> T | None:
             return msgspec.json.decode(file.read(size_bytes), type=kind)
     except msgspec.ValidationError as error:
         raise RefusedError(f"its {path.name} breaks version {VERSION} of the folder's contract: {error}") from None
-    except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):
+    except OSError, msgspec.DecodeError, UnicodeError, RecursionError:
         return None
 
 
@@ -243,7 +242,7 @@ def _boxes_in(path: Path) -> Iterator[tuple[str, _Box]]:
         metadata = msgspec.convert(fields.pop("__metadata__", {}), dict[str, str])
         sharding = msgspec.json.decode(metadata.get("DCP_SHARDING_INFO", "{}"), type=dict[str, _Sharding])
         entries = msgspec.convert(fields, dict[str, _Entry])
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise HandOverError(f"its file {path.name} is damaged") from None
 
     for name, entry in entries.items():

@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from statistics import median
-from typing import TypeVar
 
 import msgspec
 
@@ -61,7 +60,6 @@ MAX_JOBS = 1024
 _REMOVED_AFTER_S = 3600.0
 _SCAN_INTERVAL_S = 0.25
 _MIN_POLL_S = 0.01
-T = TypeVar("T")
 
 
 class JobGoneError(Exception):
@@ -324,7 +322,7 @@ class SharedFolder:
             if shown_bytes <= earlier_bytes:
                 raise HandOverError(f"the file system has not shown its files within {LATE_FILES_S:.0f} s")
 
-    def _wait_for(self, find: Callable[[], T], limit_s: float) -> T:
+    def _wait_for[T](self, find: Callable[[], T], limit_s: float) -> T:
         """Call `find` ever less often until its result is true or `limit_s` has passed, and return the last result."""
         began_s = process_s()
         while True:

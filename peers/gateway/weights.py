@@ -383,7 +383,7 @@ def _removed_after_failure(path: Path) -> Generator[None]:
     # After the node's end the files stay, since the job would wait for them, and then for the next gateway.
     try:
         yield
-    except (OSError, HandOverError, RefusedError):
+    except OSError, HandOverError, RefusedError:
         remove_tree(path, ignore_errors=True)
         raise
 

@@ -48,7 +48,7 @@ class ServerProcess:
         self._event_log = Tail(self.state / EVENT_LOG_NAME)
         self._is_run_resting = False
 
-    def __enter__(self) -> "ServerProcess":
+    def __enter__(self) -> ServerProcess:
         with self.log_file.open("ab") as log:
             self._log_start = log.tell()
             self._process = start_detached(Program(self._argv, stdout=subprocess.PIPE, stderr=log))

@@ -74,7 +74,7 @@ class PlannedPeer:
         """Return whether the peer rests once those writes have reached `wear.MAX_MONTHLY_BYTES`."""
         return self.setup.is_shared and not self.anyway and self.wears_disk(charter)
 
-    def with_memory_mode(self, memory_mode: MemoryModeChoice) -> "PlannedPeer":
+    def with_memory_mode(self, memory_mode: MemoryModeChoice) -> PlannedPeer:
         """Return the same peer with another `--memory-mode`."""
         return replace(self, setup=replace(self.setup, memory_mode=memory_mode))
 

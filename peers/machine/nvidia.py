@@ -17,14 +17,14 @@ from peers.machine.nvml import Card, Nvml, Problem
 from swarm.platform import desktop
 
 COMPILED_FOR: dict[str, dict[str, set[int]]] = {
-    "13.0": {"x86_64": {75, 80, 86, 90, 100, 120}, "aarch64": {80, 90, 100, 110, 120}},
+    "13.2": {"x86_64": {75, 80, 86, 90, 100, 120}, "aarch64": {80, 90, 100, 110, 120}},
     "12.6": {"x86_64": {50, 60, 70, 75, 80, 86, 90}, "aarch64": {80, 90}},
 }
 """The compute capabilities in torch's stable CUDA builds, with the preferred build first. 75 means 7.5."""
-USUAL_CUDA = "13.0"
+USUAL_CUDA = "13.2"
 """The CUDA version of PyPI's build for Linux. That for Windows has no CUDA."""
 _FIRST_FOR_BLACKWELL = (12, 8)
-"""Builds from this CUDA version on have about the cards of 13.0, and earlier ones those of 12.6."""
+"""Builds from this CUDA version on have about the cards of 13.2, and earlier ones those of 12.6."""
 _JETSONS = frozenset({53, 62, 72, 87, 101})
 """The capabilities of Jetson chips, which do not run the code for other cards of their generation."""
 _MIN_DRIVER = {12: 525, 13: 580}
@@ -89,7 +89,7 @@ def remedy(driver: Driver, installed: str | None) -> str:
     usable = _usable_cards(driver)
     if cards and not usable:
         hint = ": take the torch of NVIDIA's JetPack" if cards[0].capability in _JETSONS else ""
-        return f"no build of torch {torch_builds.TORCH} has code for {cards[0]}{hint}"
+        return f"no build of torch has code for {cards[0]}{hint}"
 
     cuda, needs_new_driver = _choose_build(usable, driver.series, installed)
     supported = [card for card in usable if has_code(cuda, card)]
@@ -169,6 +169,6 @@ def has_code(cuda: str, card: Card) -> bool:
         return False
     processor = platform.machine().replace("AMD64", "x86_64")  # Windows has its own name for it.
     # Code also runs on the later cards of its own generation, which is the major version.
-    listed_build = "13.0" if _version(cuda) >= _FIRST_FOR_BLACKWELL else "12.6"
+    listed_build = "13.2" if _version(cuda) >= _FIRST_FOR_BLACKWELL else "12.6"
     compiled = COMPILED_FOR[listed_build].get(processor, ())
     return any(target // 10 == card.capability // 10 and target <= card.capability for target in compiled)

@@ -128,7 +128,7 @@ class Nvml:
                 self.close()
                 return timed_out
             return msgspec.json.decode(worker.stdout.readline(), type=Answer)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             self.close()
             return Answer(problem="other", error="the process that queries it has failed")
 

@@ -40,7 +40,7 @@ class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
         """The number of all peers."""
         return self.trainers + self.auxiliary
 
-    def with_new_peer(self, *, trains: bool, is_dialable: bool) -> "RunPeers":
+    def with_new_peer(self, *, trains: bool, is_dialable: bool) -> RunPeers:
         """Return the numbers after one more peer has joined."""
         trainers = self.trainers + 1 if trains else self.trainers
         auxiliary = self.auxiliary if trains else self.auxiliary + 1

@@ -77,7 +77,7 @@ def folder_on_disk(size_bytes: int, *others: Path) -> Path | None:
     return None
 
 
-def temporary_folder(prefix: str) -> "tempfile.TemporaryDirectory[str]":
+def temporary_folder(prefix: str) -> tempfile.TemporaryDirectory[str]:
     """Create a private temporary folder that may have to hold a model. It is in memory only if no disk is available."""
     return tempfile.TemporaryDirectory(prefix=prefix, dir=folder_on_disk(0))
 

@@ -11,13 +11,17 @@ from pathlib import Path
 from swarm.runtime.install_commands import pip_command
 from swarm.text.escaping import shell_word
 
-TORCH = "2.13.0"
-"""The version in constraints.txt. Other versions come in other builds."""
+TORCH = "2.16.0"
+"""The version that `make setup` installs, in every build that it has."""
+OLDEST_TORCH = "2.13.0"
+"""The oldest supported version, which supplies the other builds."""
 # PyTorch's names of builds. Each is the local part of a version, and a folder of its package index.
 CPU = "cpu"
 ROCM = "rocm7.2"
 XPU = "xpu"
 
+_BUILDS_OF_OLDEST_TORCH = ("cu126", ROCM)
+"""Builds for CUDA 12.6, the last for cards before Turing, end with 2.14. Names for ROCm change with the version."""
 _INDEX = "https://download.pytorch.org/whl"
 _CLASHING_LIBRARIES = ("cudnn", "cusparselt", "nccl", "nvshmem")
 """NVIDIA's packages of these libraries have the same file names for CUDA 12 and 13, and overwrite each other."""
@@ -44,10 +48,15 @@ def index_url(build: str) -> str:
     return f"{_INDEX}/{build}"
 
 
+def requirement(build: str) -> str:
+    """Return pip's requirement for a build. Without the build in the version, any installed one would satisfy pip."""
+    version = OLDEST_TORCH if build in _BUILDS_OF_OLDEST_TORCH else TORCH
+    return f"torch=={version}+{build}"
+
+
 def command(build: str) -> str:
     """Return the shell command that replaces the torch in this Python's environment with the given build."""
-    # Without the build in the version, pip would be satisfied by any installed build.
-    install = f"{pip_command('install')} torch=={TORCH}+{build} --index-url {shell_word(index_url(build))}"
+    install = f"{pip_command('install')} {requirement(build)} --index-url {shell_word(index_url(build))}"
 
     # This build's libraries may remain from an earlier installation, with their files overwritten. Pip would consider
     # them intact and not restore them, so they are removed first.

@@ -178,7 +178,7 @@ def _attend_causally_in_pieces(
 
 def _recomputed(compute: Callable[..., Tensor], *tensors: Tensor, **options: Any) -> Tensor:
     """Call a function, keep only its inputs, and call it again in the backward pass."""
-    return cast("Tensor", checkpoint(compute, *tensors, use_reentrant=False, preserve_rng_state=False, **options))
+    return checkpoint(compute, *tensors, use_reentrant=False, preserve_rng_state=False, **options)
 
 
 def _repeat_heads(heads_BLKE: Tensor, groups: int) -> Tensor:

@@ -110,7 +110,7 @@ def read_card_position(folder: Path) -> CardPosition | None:
     try:
         fields = front_matter((folder / CARD_NAME).read_bytes())
         position = msgspec.convert(fields.get("tapestry"), CardPosition)
-    except (OSError, msgspec.ValidationError):
+    except OSError, msgspec.ValidationError:
         return None
     return position if position.round >= 0 else None
 

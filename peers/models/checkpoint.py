@@ -244,7 +244,7 @@ def _read_config(folder: Path) -> dict[str, Any]:
         fields: object = json.loads(data, parse_constant=lambda text: {"__float__": text})
     except OSError as error:
         raise ModelError(f"{path} cannot be read: {error.strerror}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ModelError(f"{path} is not JSON, or longer than {MAX_CONFIG_BYTES} bytes") from None
     if not isinstance(fields, dict) or not isinstance(fields.get("model_type"), str):  # pyright: ignore[reportUnknownMemberType]
         raise ModelError(f"{path} names no model_type")

@@ -64,7 +64,7 @@ def has_plain_head(model: Any) -> bool:
         return False
     try:
         head.logits = outside_of_modes(lambda: _measure_transform(model, head))
-    except (AttributeError, TypeError, ValueError, IndexError, RuntimeError):
+    except AttributeError, TypeError, ValueError, IndexError, RuntimeError:
         return False
     return head.logits is not None
 

@@ -68,7 +68,7 @@ def snapshot_in(cache: Path, revision: str) -> Path | None:
         commit = revision if is_commit(revision) else (cache / "refs" / revision).read_text(encoding="utf-8").strip()
         folder = cache / "snapshots" / commit
         return folder if is_commit(commit) and folder.is_dir() else None
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
 
 
@@ -81,7 +81,7 @@ def has_weights(folder: Path) -> bool:
     """Return whether a folder has a config and all files of its weights."""
     try:
         return all((folder / name).is_file() for name in (CONFIG_NAME, *weight_names(folder)))
-    except (OSError, ModelError):
+    except OSError, ModelError:
         return False
 
 
@@ -99,7 +99,7 @@ def weight_names(folder: Path) -> list[str]:
         names: list[str] = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
         if names and all(name.endswith(".safetensors") and "/" not in name for name in names):
             return names
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         pass
     raise ModelError(f"{index} is no list of safetensors files beside it: save the model again, or take another one")
 

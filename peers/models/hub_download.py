@@ -122,7 +122,7 @@ def _list_files(hub_id: HubId, retries: int) -> tuple[str, dict[str, RepoSibling
             info = ModelInfo(**response.json())
     except (HTTP_ERROR, OSError) as error:
         raise _explain_refusal(hub_id, error) or _unreachable_error(hub_id) from None
-    except (ValueError, KeyError, TypeError):  # another server has answered, such as a hotel's login page
+    except ValueError, KeyError, TypeError:  # another server has answered, such as a hotel's login page
         raise _unreachable_error(hub_id) from None
 
     if not info.sha or not hub.is_commit(info.sha):

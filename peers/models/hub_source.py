@@ -155,7 +155,7 @@ class _Download:
                     self._require_pace(len(data))
         except errors.HfHubHTTPError:
             raise ModelError(_REFUSALS[429]) from None
-        except (httpx2.HTTPError, httpx2.InvalidURL, OSError, ValueError, ImportError):  # the last two: a bad proxy
+        except httpx2.HTTPError, httpx2.InvalidURL, OSError, ValueError, ImportError:  # the last two: a bad proxy
             if not has_answered:
                 raise ModelError("it cannot be reached: check the network, or HTTPS_PROXY") from None
         self._require_pace(0)

@@ -61,7 +61,7 @@ def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
     try:
         fields = json.loads(config_json, object_hook=_decode_special_float)
         model_type = fields.pop("model_type")
-    except (ValueError, KeyError, AttributeError, TypeError):
+    except ValueError, KeyError, AttributeError, TypeError:
         raise ModelError("the model config must be a JSON object with a model_type, such as llama") from None
     if not isinstance(model_type, str) or model_type not in CONFIG_MAPPING:  # its own message lists 600 types
         raise ModelError(f"transformers refuses the model config: it knows no model_type {model_type!r}")

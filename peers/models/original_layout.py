@@ -85,7 +85,7 @@ def read_layout(files: Path | None) -> OriginalLayout | None:
     try:
         with safe_open(path, "pt", backend="pread") as file:
             names = frozenset(map(str, json.loads(file.metadata()[_NAMES_KEY])))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise ModelError(f"{path} lists no tensor names: the founder must found the run again") from None
     return OriginalLayout(names, untrained)
 

@@ -16,7 +16,6 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from swarm.corpora import frozen
 from swarm.corpora.contents import CONTENTS_NAME, Count, File, describe_file, ignore_count, pieces_of
@@ -28,13 +27,11 @@ from swarm.text.escaping import printable
 
 MISSING = "is missing"
 
-Location = TypeVar("Location")
-Weights = TypeVar("Weights")
 Source = Callable[[CorpusFolder], list[str]]
 """A function that adds to a folder those of the missing files that it has, and returns its faults as sentences."""
 
 
-def find(
+def find[Location, Weights](
     locations: Iterable[Location], check: Callable[[Location], Weights], report: Callable[[str], None]
 ) -> Weights | None:
     """Return `check(location)` for the first location where it raises no TapestryError. Each error is reported."""

@@ -3,12 +3,10 @@
 from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-
-Result = TypeVar("Result")
 
 
 def product_dtype(operand: Tensor) -> torch.dtype:
@@ -23,7 +21,7 @@ def wide_product_dtype(operand: Tensor) -> torch.dtype:
     return product_dtype(operand.new_empty(0, dtype=torch.float32))
 
 
-def outside_of_modes(compute: Callable[[], Result]) -> Result:
+def outside_of_modes[Result](compute: Callable[[], Result]) -> Result:
     """Run `compute` with real tensors and plain autograd. It gets a new thread, because modes belong to a thread."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(compute).result()

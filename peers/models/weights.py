@@ -214,7 +214,7 @@ def generation_settings(folder: Path) -> GenerationConfig | None:
     transformers_logging.set_verbosity_error()
     try:
         return GenerationConfig.from_pretrained(folder) if (folder / GENERATION_NAME).exists() else None
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         raise ModelError(f"{folder / GENERATION_NAME} holds no settings in UTF-8 JSON: mend it, or delete it") from None
 
 

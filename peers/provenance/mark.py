@@ -97,7 +97,7 @@ def _read_header(file: BinaryIO) -> dict[str, Any] | None:
         return None
     try:
         header = msgspec.json.decode(file.read(header_bytes), type=dict[str, Any])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     if not isinstance(header.get(_METADATA), dict):
         header[_METADATA] = {}

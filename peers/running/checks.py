@@ -292,7 +292,7 @@ def _known_jurisdiction(options: PeerOptions) -> str | None:
         if options.jurisdiction is not None or options.passport is None:
             return options.country()
         return passports.read(options.passport).payload.jurisdiction
-    except (PassportError, UsageError):
+    except PassportError, UsageError:
         return None
 
 

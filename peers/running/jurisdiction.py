@@ -52,7 +52,7 @@ def _time_zone_country(root: Path) -> str:
         link = (root / "etc/localtime").resolve()
         zone = str(link.relative_to(zones.resolve()))
         lines = (zones / "zone.tab").read_text(encoding="utf-8").splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
     for line in lines:

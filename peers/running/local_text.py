@@ -49,7 +49,7 @@ from swarm.sovereignty.withdrawn import read_withdrawn
 from swarm.storage.policies import keep_policy
 
 
-def read_local_text(options: PeerOptions) -> "OwnText | JobText | None":
+def read_local_text(options: PeerOptions) -> OwnText | JobText | None:
     """Read the policy of the peer's text, or return None if it has no text of its own. This writes nothing.
 
     Raises:

@@ -57,7 +57,7 @@ def parse_sandbox_level(text: str | None) -> str | None:
 
 
 def _option(panel: str | None, text: str, *names: str, **settings: Any) -> Any:
-    return typer.Option(*names, help=text, rich_help_panel=panel, **settings)
+    return typer.Option(*names, description=text, rich_help_panel=panel, **settings)
 
 
 # Each of these declares an option in one panel of `--help`. The panel without a name comes first.
@@ -75,7 +75,7 @@ _output = partial(_option, "Output")
 class _FirstOptions:
     """The options that `--help` lists before `TrainerOptions`. A dataclass begins with the fields of its last base."""
 
-    invite: Annotated[str | None, typer.Argument(help=_INVITE_HELP)] = None
+    invite: Annotated[str | None, typer.Argument(description=_INVITE_HELP)] = None
 
     name: Annotated[
         str | None, _common('A public name for the run\'s page. It is remembered; "" withdraws it.', metavar="TEXT")
@@ -109,7 +109,7 @@ class _FirstOptions:
         str | None, _data("The country whose law applies here: a name or an ISO 3166 code.", metavar="COUNTRY")
     ] = None
     exam: Annotated[list[Path] | None, _data(_EXAM_HELP, metavar="FILE")] = None
-    exam_every: Annotated[int | None, _data(_EXAM_EVERY_HELP, metavar="ROUNDS", min=1, max=_MAX_EXAM_ROUNDS)] = None
+    exam_every: Annotated[int | None, _data(_EXAM_EVERY_HELP, metavar="ROUNDS", ge=1, le=_MAX_EXAM_ROUNDS)] = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,8 +127,8 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     ] = False
 
     machine: Annotated[Literal["auto", "shared", "dedicated"], _limits(_MACHINE_HELP)] = "auto"
-    max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None
-    upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
+    max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", ge=1)] = None
+    upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", ge=0.1)] = None
     anyway: Annotated[bool, _limits("Start even if this machine is too small, or would wear its disk.", "--anyway")] = (
         False
     )
@@ -137,7 +137,7 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     announce: Annotated[list[str] | None, _network(ANNOUNCE_HELP, metavar="HOST[:PORT]")] = None
     forward_port: Annotated[bool, _network(FORWARD_HELP, "--forward-port")] = False
 
-    data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", min=0.001)] = DEFAULT_DISK_GB
+    data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", ge=0.001)] = DEFAULT_DISK_GB
     checkpoint_disk: Annotated[float | None, _disk(CHECKPOINT_DISK_HELP, metavar="GB")] = None
     archive: Annotated[
         bool, _disk("Keep the initial weights and all rounds' results, to replay the run.", "--archive")
@@ -153,7 +153,7 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     as_json: Annotated[bool, _output("Print one JSON document on stdout; logs go to stderr.", "--json")] = False
 
     @cached_property
-    def invited(self) -> "Invite | None":
+    def invited(self) -> Invite | None:
         """The run and the addresses of all typed invites, or None without any. A bad invite raises a `UsageError`."""
         # Every command loads this file, and multiaddr is slow to import.
         from swarm.net.invite import Invite, expand_invites, is_invite

@@ -40,7 +40,7 @@ class Totals:
         self._path = state / _FILE_NAME
         try:
             self.contribution = msgspec.json.decode(self._path.read_bytes(), type=Contribution)
-        except (OSError, msgspec.DecodeError):  # the ledger still has the exact number of bytes
+        except OSError, msgspec.DecodeError:  # the ledger still has the exact number of bytes
             self.contribution = Contribution()
 
         self.fields: dict[str, Any] = {

@@ -8,7 +8,7 @@ import asyncio
 import signal
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from multiaddr import Multiaddr
 
@@ -33,7 +33,6 @@ from swarm.sovereignty.ledger import Ledger
 
 _ANSWER_LIMIT_S = 5.0
 
-T = TypeVar("T")
 Sign = Callable[[Run], SignedPassport]
 """Signs a passport for a run under the rules in force."""
 
@@ -47,7 +46,7 @@ class _Answer(NamedTuple):
     """The reason why the node has not taken the passport, if it has not."""
 
 
-def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
+def run_until_signal[T](work: Coroutine[Any, Any, T]) -> T:
     """Run `work` on a loop. A signal that would end the command cancels it, and then raises `KeyboardInterrupt`."""
     from swarm.platform.loop import new_event_loop
 

@@ -10,7 +10,7 @@ If other programs hold the device's memory, `MemoryWaiter` waits for it instead 
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -35,7 +35,6 @@ Retries are rare because each one takes memory from the other program.
 """
 DRIVER_AND_DESKTOP_SHARE = 1 / 8
 """The share of a card's memory that the driver and the desktop may hold, and that is not expected to come back."""
-T = TypeVar("T")
 Idle = Callable[[float], bool]
 """A function that waits for at most the given seconds, and returns False if the work is no longer wanted."""
 
@@ -138,7 +137,7 @@ class MemoryWaiter:
         self.has_stepped = False
         """Whether a step has fitted before, which means that waiting will make it fit again."""
 
-    def retry_until_fits(self, work: Callable[[], T], idle: Idle) -> T | None:
+    def retry_until_fits[T](self, work: Callable[[], T], idle: Idle) -> T | None:
         """Repeat `work` while it raises NoMemoryError. Return its result, or None if `idle` ends the wait.
 
         Raises:

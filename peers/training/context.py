@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from peers.data.handover import TrainerData
 from peers.data.shards.mixture import Mixture
@@ -24,8 +24,6 @@ from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import SetUp, Warned
 from swarm.node.training.shared_vectors import SharedVectors
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +90,7 @@ class TrainerContext:
         )
         self.end.send(SetUp(event))
 
-    def run_when_memory_allows(self, work: Callable[[], T]) -> T:
+    def run_when_memory_allows[T](self, work: Callable[[], T]) -> T:
         """Run a part of the set-up and return its result, waiting first if other programs hold the memory.
 
         Raises:

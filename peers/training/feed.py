@@ -74,7 +74,7 @@ class Feed:
         self.taken += sequences
         return tokens_BL[:sequences]
 
-    def __enter__(self) -> "Feed":
+    def __enter__(self) -> Feed:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -44,7 +44,6 @@ _MIN_SEQUENCES = 2
 _DIGEST_BYTES = 4
 _MIN_VOTE_PIECES = 4
 """A vote allows for chance only if it has the losses of this many pieces."""
-T = TypeVar("T")
 Warn = Callable[[str], None]
 
 
@@ -60,7 +59,7 @@ class ShrinkingScorer:
         self._warn = warn
         self._has_warned = False
 
-    def __call__(self, model: Any, score: Callable[[int], T], pass_size: int) -> T | None:
+    def __call__[T](self, model: Any, score: Callable[[int], T], pass_size: int) -> T | None:
         """Return `score(size)` for the largest size that fits, or None if none does."""
         model.zero_grad(set_to_none=True)  # the last step has used them
         scores: list[T] = []  # `attempt` returns only a failure, so the score comes back through this list

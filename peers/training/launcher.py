@@ -73,7 +73,7 @@ class _Rank:
     def is_stopped(self) -> bool:
         try:
             return psutil.Process(self.process.pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return False
 
 
@@ -111,7 +111,7 @@ def run_ranks(launch: Launch, command: Sequence[str]) -> int:
             rank.process.kill()
 
 
-def _watch_ranks(ranks: Sequence[_Rank], ended: "queue.Queue[_Rank]", board_fd: int) -> int:
+def _watch_ranks(ranks: Sequence[_Rank], ended: queue.Queue[_Rank], board_fd: int) -> int:
     """Wait until the first rank has finished or any rank has failed, and return the trainer's exit code."""
     running = len(ranks)
     polled_at_s = process_s()
@@ -140,7 +140,7 @@ def _watch_ranks(ranks: Sequence[_Rank], ended: "queue.Queue[_Rank]", board_fd: 
     return 0
 
 
-def _queue_when_ended(rank: _Rank, ended: "queue.Queue[_Rank]") -> None:
+def _queue_when_ended(rank: _Rank, ended: queue.Queue[_Rank]) -> None:
     rank.process.wait()
     ended.put(rank)
 
@@ -184,7 +184,7 @@ def _has_shared_memory() -> bool:
         return False
 
 
-def _collect_further_ends(ended: "queue.Queue[_Rank]") -> list[_Rank]:
+def _collect_further_ends(ended: queue.Queue[_Rank]) -> list[_Rank]:
     """Return the ranks that end within the next `_SETTLE_S` seconds."""
     ranks: list[_Rank] = []
     deadline_s = process_s() + _SETTLE_S

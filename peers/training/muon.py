@@ -13,7 +13,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -94,10 +94,7 @@ class _HasWeights(Protocol):
     def weights(self) -> Tensor: ...
 
 
-M = TypeVar("M", bound=_HasWeights)
-
-
-class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
+class MuonSteps[M: _HasWeights](torch.optim.Optimizer, ABC):
     """Muon's algorithm, for subclasses that decide how weights and momentum are stored.
 
     M is the subclass's type for one matrix with its gradient and its momentum.
@@ -216,7 +213,7 @@ class Muon(MuonSteps[_Matrix]):
                 shared.append(matrix)
                 continue
             # Cut the stacked weights, gradient and momentum into one matrix for each expert.
-            experts = map(_Matrix, *(local(tensor).unbind() for tensor in matrix))
+            experts = map(_Matrix, *(local(tensor).unbind() for tensor in matrix), strict=True)
             if is_shard(matrix.weights):  # FSDP gives each rank whole experts
                 own.extend(experts)
             else:
@@ -259,7 +256,7 @@ def scratch_bytes(optimizer: torch.optim.Optimizer) -> int:
     return max((muon_bytes(size, elements) for size, elements in elements_by_size.items()), default=0)
 
 
-def _stack_by_shape(matrices: Sequence[M]) -> list[list[M]]:
+def _stack_by_shape[M: _HasWeights](matrices: Sequence[M]) -> list[list[M]]:
     """Group matrices of equal shape, transposes included, into stacks of limited size."""
     by_shape: dict[tuple[int, ...], list[M]] = defaultdict(list)
     for matrix in matrices:

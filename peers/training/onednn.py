@@ -67,7 +67,7 @@ def is_onednn_faster() -> bool:
 
     try:
         timings = [(time_s(_linear), time_s(functional.linear)) for _ in range(_TRIAL_TIMINGS)]
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return False
     # The shortest times count, since the first call generates code, and other programs may interrupt any.
     onednn_s, default_s = map(min, zip(*timings, strict=True))

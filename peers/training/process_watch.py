@@ -106,7 +106,7 @@ def _is_alive(pid: int) -> bool:
         process = psutil.Process(pid)
         # Linux calls a process a zombie once its first thread has ended, although another may still be in a driver.
         return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return False
 
 

@@ -60,7 +60,7 @@ class ProvidedFeed:
         self._mixture.origins.clear()
         self._feed = Feed(self._mixture.batches(), self._device, taken, self._on_starved)
 
-    def __enter__(self) -> "ProvidedFeed":
+    def __enter__(self) -> ProvidedFeed:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -34,7 +34,7 @@ class ReplayFeed:
             parts.append(self._own.take(sequences - len(replayed)))
         return self._own.pin(torch.cat(parts))
 
-    def __enter__(self) -> "ReplayFeed":
+    def __enter__(self) -> ReplayFeed:
         return self
 
     def __exit__(self, *_: object) -> None:

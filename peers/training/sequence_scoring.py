@@ -38,7 +38,7 @@ class Passes:
     ranks: Ranks
 
     @classmethod
-    def of(cls, step: InnerStep) -> "Passes":
+    def of(cls, step: InnerStep) -> Passes:
         """Describe the passes of ordinary training."""
         return cls(
             sequence_length=step.training.sequence_length,

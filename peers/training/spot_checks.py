@@ -140,7 +140,7 @@ class SpotChecker:
         vocabulary_size = step.model.get_input_embeddings().num_embeddings
         step.accumulator.backward(torch.from_numpy(tokens_L % vocabulary_size)[None])
 
-    def _find_pieces(self, request: SpotCheck) -> "list[_Piece]":
+    def _find_pieces(self, request: SpotCheck) -> list[_Piece]:
         """Return the parts of the model's tensors that fall into the checked chunks."""
         named, _ = vector_by_config(self._step.model, self._run.charter.model)
         spans = tensor_spans(named)

@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -70,7 +70,6 @@ _TRIAL_STEP_BYTES = 2**17
 """Reserved for the trial steps by which `inner_optimizer` chooses its kernels, because all ranks must choose alike."""
 _NARROW_WIDTH = 1024
 """A narrower model gets twice the tokens in a pass, or its kernels would be shorter than their launches."""
-T = TypeVar("T")
 
 
 def model_for(config_json: str, *, is_sharded: bool = False, memory_mode: MemoryMode = "float32") -> Any:
@@ -227,7 +226,7 @@ class InnerStep:
 
     # --- smaller forms of the weights ---------------------------------------------------------------------------------
 
-    def _run_with_fallback(self, work: Callable[[], T]) -> T:
+    def _run_with_fallback[T](self, work: Callable[[], T]) -> T:
         """Run `work`. If memory runs out and the weights may take a smaller form, convert them and repeat it."""
         while True:
             try:

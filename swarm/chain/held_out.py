@@ -111,12 +111,12 @@ class Curve:
             return self.best.round, self.best.loss
         return None
 
-    def after(self, roster: Roster) -> "Curve":
+    def after(self, roster: Roster) -> Curve:
         """Return the curve with the score in the roster of the chain's next record, if it has one."""
         score = loss_in(roster)
         return self if score is None else self.with_loss(score.round, score.loss, sum(roster.claimed_tokens()))
 
-    def with_loss(self, round_number: int, loss: float, round_tokens: float = 0) -> "Curve":
+    def with_loss(self, round_number: int, loss: float, round_tokens: float = 0) -> Curve:
         """Return the curve with one more score, unless it already has one that is as new."""
         if round_number <= self.round:
             return self

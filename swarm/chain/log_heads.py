@@ -124,7 +124,7 @@ def _signing_member(sealed: wire.Sealed, log: Log) -> str | None:
     try:
         head = wire.unseal(sealed, wire.LogHead)
         signed = passports.decode(head.passport)
-    except (ProtocolError, PassportError):
+    except ProtocolError, PassportError:
         return None
     if head.run_id != log.rules.run_id or head.length != len(log.documents):
         return None

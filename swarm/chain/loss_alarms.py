@@ -32,7 +32,7 @@ class Alarm:
     loss: float
 
     @classmethod
-    def between(cls, good: Score, bad: Score) -> "Alarm":
+    def between(cls, good: Score, bad: Score) -> Alarm:
         """Return the alarm that the score `bad` raises."""
         return cls(good.round, good.loss, bad.round, bad.loss)
 
@@ -93,7 +93,7 @@ class JumpDetector:
     usual_size: float = 0.0
     """The swarm's largest size with a usual loss, since that last fell."""
 
-    def with_score(self, score: Score, swarm_size: float) -> "JumpDetector":
+    def with_score(self, score: Score, swarm_size: float) -> JumpDetector:
         """Return the detector after one more score."""
         usual_loss = max(self.two_lowest, default=score.loss) * (1 + _expected_rise(self.usual_size, swarm_size))
         margin = max(_MARGIN_NATS, _MARGIN_SHARE * usual_loss)
@@ -145,11 +145,11 @@ class StallDetector:
     """The swarm's largest size since the best level."""
     last_round_not_shrunk: int = 0
 
-    def after_jump(self) -> "StallDetector":
+    def after_jump(self) -> StallDetector:
         """Return the detector after a score that belongs to a jump, which ends any stall."""
         return replace(self, alarm=None, scores_since_best=0)
 
-    def with_scores(self, recent: Sequence[Score], sizes: Sequence[float]) -> "StallDetector":
+    def with_scores(self, recent: Sequence[Score], sizes: Sequence[float]) -> StallDetector:
         """Return the detector after one more score, given the `RECENT_SCORES` newest ones and the sizes at each."""
         swarm_size = sizes[-1]
         losses = [score.loss for score in recent]
@@ -169,7 +169,7 @@ class StallDetector:
             return detector._with_best_level(recent, level, swarm_size)
         return detector._without_improvement(recent, level, self.best_level, expected_rise)
 
-    def _with_best_level(self, recent: Sequence[Score], level: float, swarm_size: float) -> "StallDetector":
+    def _with_best_level(self, recent: Sequence[Score], level: float, swarm_size: float) -> StallDetector:
         """Note a new best level, which ends any stall."""
         newest_round = recent[-1].round
         reached_round = min(score.round for score in recent if score.loss <= (1 + MIN_IMPROVEMENT) * level)
@@ -188,7 +188,7 @@ class StallDetector:
 
     def _without_improvement(
         self, recent: Sequence[Score], level: float, best: Score, expected_rise: float
-    ) -> "StallDetector":
+    ) -> StallDetector:
         """Count a score that has not improved the level, and raise the alarm if that has lasted too long."""
         newest = recent[-1]
         losses = [score.loss for score in recent]

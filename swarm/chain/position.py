@@ -70,13 +70,13 @@ class ChainPosition:
     """The outer learning rate and momentum in that record, if the schedule is adaptive."""
 
     @classmethod
-    def genesis(cls, run: Run) -> "ChainPosition":
+    def genesis(cls, run: Run) -> ChainPosition:
         """Return the position before round 1."""
         initial_digest = bytes.fromhex(run.charter.model.state_digest)
         return cls(0, NO_RECORD, VoterSet.genesis(run), initial_digest, run.genesis.rules)
 
     @classmethod
-    def after(cls, run: Run, decided: Decided) -> "ChainPosition":
+    def after(cls, run: Run, decided: Decided) -> ChainPosition:
         """Return the position after a verified record."""
         value = decided.value
         rules = run.genesis.rules if decided.rules is None else decided.rules
@@ -88,7 +88,7 @@ class ChainPosition:
         """Whether the run is retraining, and has yet to reach the round in which its final rounds begin again."""
         return self.rules.finish_from > self.round
 
-    def restarted(self, run: Run, documents: Sequence[bytes]) -> "ChainPosition":
+    def restarted(self, run: Run, documents: Sequence[bytes]) -> ChainPosition:
         """Return this position with the voters that the founders' restarts name.
 
         Raises:
@@ -374,7 +374,7 @@ def stored_documents(load_record: LoadRecord) -> list[bytes]:
         documents = carried_documents(load_record, last)
         for data in documents:
             decode(data)
-    except (ProtocolError, CharterError):
+    except ProtocolError, CharterError:
         return []  # The chain is verified and repaired before anything relies on it.
     return documents
 

@@ -114,11 +114,11 @@ class Roster:
         return self.weights_by_party(self.contributors(self.update_bitmap))
 
     @cached_property
-    def signed(self) -> "Roster":
+    def signed(self) -> Roster:
         """A roster of only the participants with signed joins. Its indices differ from this roster's."""
         return self.only(lambda participant: not participant.is_compact)
 
-    def only(self, is_kept: Callable[[Participant], bool]) -> "Roster":
+    def only(self, is_kept: Callable[[Participant], bool]) -> Roster:
         """Return a roster of only some participants. Its indices differ from this roster's."""
         indices = [index for index, participant in enumerate(self.participants) if is_kept(participant)]
         participants = tuple(self.participants[index] for index in indices)

@@ -53,9 +53,9 @@ class Run:
     """The rules in force, if an amendment or a revocation has changed them. Read `rules` instead."""
     fragment: int | None = None
     """The fragment that this instance is a view of, if it is not for the whole model."""
-    _genesis: "Run | None" = field(default=None, repr=False)
+    _genesis: Run | None = field(default=None, repr=False)
     """What `genesis` returns, unless that is this instance."""
-    _whole: "Run | None" = field(default=None, repr=False)
+    _whole: Run | None = field(default=None, repr=False)
     """What `whole` returns, unless that is this instance."""
 
     # --- rules --------------------------------------------------------------------------------------------------------
@@ -71,11 +71,11 @@ class Run:
         return self.rules.run_id
 
     @property
-    def genesis(self) -> "Run":
+    def genesis(self) -> Run:
         """This run under the rules that it began with."""
         return self if self._genesis is None else self._genesis
 
-    def under(self, rules: Rules) -> "Run":
+    def under(self, rules: Rules) -> Run:
         """Return this run under other rules. The same rules always give the same instance."""
         original = self.genesis
         if rules == original.rules:
@@ -85,7 +85,7 @@ class Run:
         return original._amended_runs[rules]
 
     @cached_property
-    def _amended_runs(self) -> "dict[Rules, Run]":
+    def _amended_runs(self) -> dict[Rules, Run]:
         """The cache of `under`."""
         return {}
 
@@ -99,18 +99,18 @@ class Run:
     # --- views of fragments -------------------------------------------------------------------------------------------
 
     @property
-    def whole(self) -> "Run":
+    def whole(self) -> Run:
         """This run with the grid of the whole model."""
         return self if self._whole is None else self._whole
 
-    def of_round(self, round_number: int) -> "Run":
+    def of_round(self, round_number: int) -> Run:
         """Return this run with the grid of a round's fragment. The same fragment always gives the same instance."""
         if self.fragments.count == 1:
             return self.whole
         return self.whole._fragment_views[self.fragments.of_round(round_number)]
 
     @cached_property
-    def _fragment_views(self) -> "list[Run]":
+    def _fragment_views(self) -> list[Run]:
         return [
             Run(self.charter, self.amended_rules, fragment, _genesis=self.genesis, _whole=self)
             for fragment in range(self.fragments.count)

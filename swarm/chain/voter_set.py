@@ -49,7 +49,7 @@ class VoterSet:
     """The term of the founders' restart in force, or 0 if there has been none."""
     restarts: tuple[bytes, ...] = ()
     """The restarts that have led to these voters, in order of term. The next record carries them, and empties this."""
-    replaced: "VoterSet | None" = None
+    replaced: VoterSet | None = None
     """The voter set that the last of those restarts replaced."""
     quorum_kind: str = "majority"
     """The charter's `quorum.kind`, if a record has chosen these voters. It serves only to choose `rule`."""
@@ -76,11 +76,11 @@ class VoterSet:
         return assign_vote_weights(self.peers, self.witnesses, dict(self.members))
 
     @property
-    def origin(self) -> "VoterSet":
+    def origin(self) -> VoterSet:
         """The voter set that the last record left, before any restart."""
         return self if self.replaced is None else self.replaced.origin
 
-    def of_term(self, term: int) -> "VoterSet | None":
+    def of_term(self, term: int) -> VoterSet | None:
         """Return this voter set or one that it has replaced, whichever has this term, or None if none has."""
         if term == self.term:
             return self
@@ -169,7 +169,7 @@ class VoterSet:
     # --- from one round to the next -----------------------------------------------------------------------------------
 
     @classmethod
-    def genesis(cls, run: Run) -> "VoterSet":
+    def genesis(cls, run: Run) -> VoterSet:
         """Return the voters of round 1, which the charter names."""
         genesis = run.charter.genesis
         members = named_members(genesis.peers, genesis.members)
@@ -270,10 +270,10 @@ class VoterSet:
         cls,
         run: Run,
         roster: Roster,
-        voters: "VoterSet | None" = None,
+        voters: VoterSet | None = None,
         service: Service = (),
         absent: Sequence[AbsentVoter] = (),
-    ) -> "VoterSet":
+    ) -> VoterSet:
         """Return the voters of the round after the one that `voters` committed with `roster`.
 
         `voters` defaults to those in the charter, and `service` and `absent` are from the round's value. Only this

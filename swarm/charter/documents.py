@@ -8,7 +8,7 @@ import os
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 import rfc8785
@@ -17,7 +17,6 @@ from swarm.errors import CharterError, TapestryError, UsageError
 from swarm.platform.files import let_others_read, remove_file, rename_path
 from swarm.text.decoding import NotTextError, decode_document
 
-D = TypeVar("D")
 DocumentError = type[TapestryError]
 
 
@@ -61,7 +60,7 @@ def canonical(content: object, what: str, error_type: DocumentError = CharterErr
         raise error_type(f"the {what} has no canonical form: {error}") from None
 
 
-def decode_as_written(
+def decode_as_written[D](
     data: bytes, kind: type[D], encode: Callable[[D], bytes], *, max_bytes: int, what: str, error_type: DocumentError
 ) -> D:
     """Decode a JSON document that `encode` would turn back into the same bytes. No signature is verified.

@@ -104,7 +104,7 @@ class Rules:
     in_force: RulesId = GENESIS_RULES
     """The id of these rules, which names the amendment and the revocations that have been applied."""
     revoked: Retractions = field(default=NO_RETRACTIONS, compare=False)
-    previous: "Rules | None" = field(default=None, repr=False, compare=False)
+    previous: Rules | None = field(default=None, repr=False, compare=False)
     """The rules that the newest amendment replaced."""
     since: int = 0
     """The last round whose record contained governance documents, or 0 if none has."""
@@ -112,7 +112,7 @@ class Rules:
     """The round whose record began the run's final rounds, or 0 if none has."""
 
     @classmethod
-    def genesis(cls, charter: Charter) -> "Rules":
+    def genesis(cls, charter: Charter) -> Rules:
         """Return the rules at the start of a run with this founding charter."""
         return cls(run_id(charter), charter)
 
@@ -291,7 +291,7 @@ class Rules:
         history = self.revoked.history_of(member)
         return history if signed.signer in history.keys else None
 
-    def of_epoch(self, epoch: int) -> "Rules | None":
+    def of_epoch(self, epoch: int) -> Rules | None:
         """Return the rules of this epoch or an earlier one, or None for a later one."""
         if epoch == self.epoch:
             return self

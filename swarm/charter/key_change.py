@@ -160,7 +160,7 @@ class KeyHistory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return generation + 1, 0
         raise CharterError(f"{signer} is neither the current key of {name} nor its recovery key")
 
-    def after(self, signed: SignedKeyChange) -> "KeyHistory":
+    def after(self, signed: SignedKeyChange) -> KeyHistory:
         """Verify the next change, and return the history with it. Raises `CharterError` if it breaks a rule."""
         change = signed.change
         name = self.member.name

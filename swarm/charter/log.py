@@ -71,7 +71,7 @@ class Log:
         """The digests of the entries."""
         return frozenset(map(digest_of, self.documents))
 
-    def extended(self, documents: Iterable[bytes]) -> "Log":
+    def extended(self, documents: Iterable[bytes]) -> Log:
         """Return the log with those of the documents that are valid at their turn."""
         rules, applied = apply_in_order(self.rules, documents)
         return Log(rules, (*self.documents, *applied)) if applied else self

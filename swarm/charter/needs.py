@@ -123,5 +123,5 @@ def check_readable_amendment(data: bytes) -> None:
     """Apply `check_readable` to the charter in an amendment that could not be decoded."""
     try:
         check_readable(msgspec.json.decode(data, type=_Signed).amendment.charter.needs)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return  # This is not an amendment at all, which the caller reports.

@@ -7,7 +7,7 @@ A pin also states the plug-in's sizes and limits, so only code that computes wit
 from collections.abc import Callable
 from functools import cache
 from importlib.metadata import entry_points
-from typing import TypeVar, get_args
+from typing import get_args
 
 import numpy as np
 import numpy.typing as npt
@@ -18,8 +18,6 @@ from swarm.errors import PluginError, UsageError, first_line
 from swarm.vector.grid import Vector
 from swarm.vector.plugins import CodecPlugin, OuterPlugin, calling_plugin
 from swarm.vector.self_test import codec_digest, outer_digest
-
-_Plugin = TypeVar("_Plugin", CodecPlugin, OuterPlugin)
 
 
 def check_plugins(charter: Charter) -> None:
@@ -148,7 +146,9 @@ def _load_outer(pinned: PinnedOuter) -> OuterPlugin:
         return type(optimizer)(pinned.lr)
 
 
-def _create_pinned(group: str, pinned: PinnedCodec | PinnedOuter, base: type[_Plugin]) -> _Plugin:
+def _create_pinned[Plugin: (CodecPlugin, OuterPlugin)](
+    group: str, pinned: PinnedCodec | PinnedOuter, base: type[Plugin]
+) -> Plugin:
     """Return an instance of the installed plug-in that has the pinned name and version."""
     if pinned.name not in entry_points(group=group).names:
         raise PluginError(
@@ -166,7 +166,7 @@ def _create_pinned(group: str, pinned: PinnedCodec | PinnedOuter, base: type[_Pl
     return plugin
 
 
-def _create(group: str, name: str, base: type[_Plugin]) -> _Plugin:
+def _create[Plugin: (CodecPlugin, OuterPlugin)](group: str, name: str, base: type[Plugin]) -> Plugin:
     """Import an installed plug-in, and return an instance with its default settings."""
     entry_point, *others = entry_points(group=group, name=name)
     if any(other.value != entry_point.value for other in others):

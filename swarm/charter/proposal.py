@@ -8,7 +8,6 @@ peers, or as a file.
 """
 
 from collections.abc import Container, Iterable, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -36,7 +35,6 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
 Document = SignedAmendment | SignedRevocation | SignedRestart
-D = TypeVar("D", bound=Document)
 MAX_PROPOSAL_BYTES = epochs.MAX_DOCUMENT_BYTES
 MAX_DOCUMENTS = 256
 _RESTART_PREFIXES = (b'{"restart":', b'{"key_histories":')
@@ -136,14 +134,14 @@ def _decode_line(line: bytes) -> Document:
     return document
 
 
-def without_signatures(document: D) -> D:
+def without_signatures[D: Document](document: D) -> D:
     """Return the part of a document that all of its signers sign."""
     if isinstance(document, SignedRestart):
         return replace(document, signatures=(), key_histories=())
     return replace(document, signatures=())
 
 
-def with_proof_of_keys(document: D, rules: Rules) -> D:
+def with_proof_of_keys[D: Document](document: D, rules: Rules) -> D:
     """Return the document with whatever it must carry to show that its signers' keys count."""
     if not isinstance(document, SignedRestart):
         return document
@@ -151,7 +149,7 @@ def with_proof_of_keys(document: D, rules: Rules) -> D:
     return replace(document, key_histories=proven.key_histories)
 
 
-def add_signature(document: D, rules: Rules, key: Identity) -> D:
+def add_signature[D: Document](document: D, rules: Rules, key: Identity) -> D:
     """Return the document with the signature of `key` added.
 
     Raises:
@@ -177,7 +175,7 @@ def eligible_signers(document: Document, rules: Rules) -> frozenset[PeerId]:
     return rules.member_keys
 
 
-def with_valid_signatures(document: D, signatures: Iterable[Signature], among: Container[PeerId]) -> D:
+def with_valid_signatures[D: Document](document: D, signatures: Iterable[Signature], among: Container[PeerId]) -> D:
     """Return the document with only the valid ones of these signatures, at most one for each key in `among`."""
     domain, message = _signed_message(document)
     valid: dict[PeerId, Signature] = {}

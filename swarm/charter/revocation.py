@@ -135,7 +135,7 @@ class Retractions:
     """The digests of the entries, sorted."""
     _scopes: frozenset[tuple[str, str, str]] = field(default=frozenset(), compare=False, repr=False)
     """The key, peer and passport of each entry that withdraws passports, where an empty string means any."""
-    _final: "Retractions | None" = field(default=None, compare=False, repr=False)
+    _final: Retractions | None = field(default=None, compare=False, repr=False)
     """The final entries, or None if all are final."""
 
     @cached_property
@@ -167,7 +167,7 @@ class Retractions:
         return self.has_peer(history.key, peer) or any(self.final.has_peer(key, peer) for key in history.keys)
 
     @property
-    def final(self) -> "Retractions":
+    def final(self) -> Retractions:
         """The list with only those entries that no key change undoes."""
         return self if self._final is None else self._final
 
@@ -211,7 +211,7 @@ class Retractions:
         """Return whether all passports that a key has signed for one peer are withdrawn."""
         return (key, peer, "") in self._scopes
 
-    def plus(self, revocation: Revocation) -> "Retractions":
+    def plus(self, revocation: Revocation) -> Retractions:
         """Return the list with one more entry."""
         if revocation in self.entries:
             return self
@@ -231,7 +231,7 @@ class Retractions:
             final = final.plus(revocation)
         return replace(self, entries=self.entries | {revocation}, _entry_digests=digests, _scopes=scopes, _final=final)
 
-    def with_key_change(self, signed: SignedKeyChange) -> "Retractions":
+    def with_key_change(self, signed: SignedKeyChange) -> Retractions:
         """Return the list with one more key change, which the caller has verified."""
         return replace(self, key_changes=(*self.key_changes, signed))
 

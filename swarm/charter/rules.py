@@ -212,7 +212,7 @@ def _check_model(model: Model) -> None:
             raise CharterError(f"model.config_json is longer than {MAX_CONFIG_BYTES} bytes")
         try:
             msgspec.json.decode(model.config_json, type=dict[str, msgspec.Raw])
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             raise CharterError("model.config_json is not a JSON object") from None
     check_vector(model)
 

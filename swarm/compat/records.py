@@ -19,7 +19,6 @@ A value that was voted for before an upgrade keeps its bytes when it is proposed
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -29,8 +28,6 @@ from swarm.charter.manifest import Charter
 from swarm.compat.charters import is_outdated
 from swarm.errors import ProtocolError
 from swarm.net import wire
-
-T = TypeVar("T")
 
 
 class _Value(msgspec.Struct):
@@ -63,11 +60,11 @@ class RecordFormat:
         Today's format demands nothing beyond the checks in `swarm.chain`. The old one may raise `ProtocolError`.
         """
 
-    def service(self, computed: tuple[T, ...]) -> tuple[T, ...]:
+    def service[T](self, computed: tuple[T, ...]) -> tuple[T, ...]:
         """Return the service that a value must state, given the service by today's rules."""
         return computed
 
-    async def lengths(self, before: T, measure: Callable[[], Awaitable[T]]) -> T:
+    async def lengths[T](self, before: T, measure: Callable[[], Awaitable[T]]) -> T:
         """Return the lengths that a value must state.
 
         Args:
@@ -99,10 +96,10 @@ class _OldFormat(RecordFormat):
                     f"epoch {amendment.epoch} counts from round {amendment.from_round} on, not in round {value.round}"
                 )
 
-    def service(self, computed: tuple[T, ...]) -> tuple[T, ...]:
+    def service[T](self, computed: tuple[T, ...]) -> tuple[T, ...]:
         return ()
 
-    async def lengths(self, before: T, measure: Callable[[], Awaitable[T]]) -> T:
+    async def lengths[T](self, before: T, measure: Callable[[], Awaitable[T]]) -> T:
         return before
 
 

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from functools import reduce
 from itertools import islice
-from typing import Self, TypeVar
+from typing import Self
 
 from swarm.charter.amendment import Amendment, SignedAmendment
 from swarm.charter.epochs import (
@@ -57,8 +57,6 @@ MAX_RIVAL_KEY_CHANGES = 4
 _KEY_CHANGE_RANK = 2
 _GUESSED_AT_ONCE = 256
 """A message is read in parts of this many documents, because guessing an order is slow."""
-
-_Requests = TypeVar("_Requests", bound=Requests)
 
 
 def requests_after(log: Log) -> Requests:
@@ -100,7 +98,9 @@ class UnorderedRequests(Requests):
         return older_verdict if is_over_limit or isinstance(older_verdict, Accepted) else verdict
 
 
-def plus_unordered(requests: _Requests, documents: Sequence[bytes]) -> tuple[_Requests, list[Refusal]]:
+def plus_unordered[RequestsT: Requests](
+    requests: RequestsT, documents: Sequence[bytes]
+) -> tuple[RequestsT, list[Refusal]]:
     """Like `Requests.plus_valid`, for documents whose order is unknown."""
     # One document may become valid only through another, so refused ones are tried again while any is accepted.
     guessed = guess_order(requests.newest, documents)

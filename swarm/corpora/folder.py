@@ -46,7 +46,7 @@ class CorpusFolder:
         """The number of each shard's first file, followed by the total number of files."""
 
     @classmethod
-    def open(cls, path: Path, digest: str) -> "CorpusFolder | None":
+    def open(cls, path: Path, digest: str) -> CorpusFolder | None:
         """Open an existing folder, or return None unless it has the list of files with this digest.
 
         Raises:
@@ -61,7 +61,7 @@ class CorpusFolder:
             return None
 
     @classmethod
-    def begin(cls, path: Path, encoded: bytes) -> "CorpusFolder":
+    def begin(cls, path: Path, encoded: bytes) -> CorpusFolder:
         """Create the folder for a list of files. Raises DataError for a bad list, and StateError if the disk fails."""
         folder = cls(path, encoded, decode(encoded))
         with disk_errors(path):

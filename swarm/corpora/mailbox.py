@@ -17,7 +17,6 @@ remembers that a file was missing. Functions that write raise StateError if the 
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +32,6 @@ _MODEL_FILES_FILE = "model-files.json"
 _FROZEN_FILE = "frozen.json"
 _OWNER_ONLY = 0o600
 
-T = TypeVar("T")
 ShardId = tuple[str, int]
 """A corpus's digest, and a shard's index within that corpus."""
 
@@ -207,9 +205,9 @@ def _write(path: Path, message: msgspec.Struct | bool) -> None:
     replace_file(path, [msgspec.json.encode(message)], mode=_OWNER_ONLY)
 
 
-def _read(path: Path, default: T) -> T:
+def _read[T](path: Path, default: T) -> T:
     """Decode a file as the type of `default`, or return `default` if the file is missing or malformed."""
     try:
         return msgspec.json.decode(read_file(path) or b"", type=type(default))
-    except (StateError, msgspec.DecodeError, UnicodeDecodeError):
+    except StateError, msgspec.DecodeError, UnicodeDecodeError:
         return default

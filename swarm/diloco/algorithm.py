@@ -85,7 +85,7 @@ class _MeanInFlight:
     """A round's mean, whose outer step has not been taken yet."""
 
     round: int
-    reduced: "Reduced"
+    reduced: Reduced
     tokens: list[int]
     """The tokens of each contributor."""
     asking_share: float
@@ -119,7 +119,7 @@ class DiLoCo:
         inner_steps: int = 10,
         codec: CodecName | CodecPlugin = "int8",
         outer_optimizer: OuterPlugin | None = None,
-    ) -> "DiLoCo":
+    ) -> DiLoCo:
         """Return a run with one peer for each model. After every round, all models hold the Shared Base.
 
         Args:
@@ -216,7 +216,7 @@ class DiLoCo:
 
     def average(
         self, number: int, contributors: Sequence[Replica], x_MF: Sequence[Vector], weights: Sequence[int]
-    ) -> "Reduced":
+    ) -> Reduced:
         """Return the weighted mean of a round's offers, under the charter's codecs and guards."""
         run = self.run
         judges = {replica.name: replica.judge for replica in contributors} if run.is_guarded else None

@@ -214,7 +214,7 @@ def read_metrics(metrics: Any, *, higher_is_better: bool | Collection[str]) -> I
             # Apple's GPUs have no float64, and give garbage if a tensor is converted in the same copy that moves it.
             on_cpu = value.detach().cpu() if isinstance(value, torch.Tensor) else value
             values_N = torch.as_tensor(on_cpu, dtype=torch.float64, device="cpu").flatten()
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             values_N = torch.tensor([math.nan])  # such as None for an undefined metric, which must not end the training
         is_higher_better = higher_is_better if isinstance(higher_is_better, bool) else name in higher_is_better
         yield Measurement(name=str(name), values=values_N.numpy().tolist(), higher_is_better=is_higher_better)

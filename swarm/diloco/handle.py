@@ -50,7 +50,7 @@ _MAX_WARNING_CHARACTERS = 600
 """A warning for the peer's screen is cut to this length, because the node limits what a trainer may send."""
 _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
-_open_runs: "dict[Path, Swarm]" = {}
+_open_runs: dict[Path, Swarm] = {}
 """The runs whose nodes this process has started and not closed yet, by their state folders."""
 
 
@@ -72,7 +72,7 @@ class SupervisedNode:
             self.control = inherited_socket(int(control_fd)) if control_fd else None
             """The first rank's socket to the node, or None on the other ranks."""
             self.state = Path(os.environ.get(SCRATCH_VARIABLE, "")).parent
-        except (KeyError, ValueError, OSError):
+        except KeyError, ValueError, OSError:
             if _TORCHRUN_VARIABLE in os.environ:
                 raise UsageError(
                     "torchrun closes what a peer gives its script: leave it out, and say `tapestry join --devices N`"
@@ -112,7 +112,7 @@ class FirstRanksNode:
 class Host(Protocol):
     """The further duties of a script that hosts its run with `swarm.start`."""
 
-    def local_patterns(self, model: "torch.nn.Module", given: Sequence[str]) -> tuple[str, ...]:
+    def local_patterns(self, model: torch.nn.Module, given: Sequence[str]) -> tuple[str, ...]:
         """Add the patterns of `swarm.start` to those of `wrap`. Raises UsageError if the initial weights match one."""
         ...
 
@@ -211,12 +211,12 @@ class Swarm:
 
     def wrap(
         self,
-        model: "torch.nn.Module",
-        optimizer: "torch.optim.Optimizer | Sequence[torch.optim.Optimizer]",
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         *,
         local: Iterable[str] = (),
         outer_momentum: bool = True,
-    ) -> "SwarmOptimizer":
+    ) -> SwarmOptimizer:
         """Return an optimizer that also takes part in rounds. When this returns, `model` holds the Shared Base.
 
         Load no weights afterwards, because the next step would refuse them. You may load the optimizer's own state.
@@ -333,7 +333,7 @@ class Swarm:
                 "leave `local` out, or join a run of mode `diloco`"
             )
 
-    def _keep_local(self, model: "torch.nn.Module", local: "LocalParameters") -> "LocalKeeper | None":
+    def _keep_local(self, model: torch.nn.Module, local: LocalParameters) -> LocalKeeper | None:
         """Warn of patterns that do not fit the run, and return a keeper if the model has local parameters."""
         from swarm.diloco.local_keeper import LocalKeeper
 
@@ -402,7 +402,7 @@ class Swarm:
         return is_node_running or self.host is not None
 
     @cached_property
-    def _link(self) -> "TrainerEnd | None":
+    def _link(self) -> TrainerEnd | None:
         """The first rank's link to the node, from which the initial message has been read. None on other ranks."""
         from swarm.node.training.link import TrainerEnd
 
@@ -414,7 +414,7 @@ class Swarm:
         link.await_charter()
         return link
 
-    def score_with(self, score: "Callable[[torch.nn.Module], float]") -> None:
+    def score_with(self, score: Callable[[torch.nn.Module], float]) -> None:
         """Let this peer vote on new bases, in runs whose charter asks its members to (`[quality]`).
 
         Args:
@@ -495,7 +495,7 @@ class Swarm:
                 afterwards.callback(self.host.close)
             try:
                 self._node.close()
-            except (RuntimeError, SystemExit):
+            except RuntimeError, SystemExit:
                 # These come from other signal handlers: the script's own, or torch's for a DataLoader's dead worker.
                 self._node.close()
                 raise

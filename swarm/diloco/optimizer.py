@@ -24,7 +24,7 @@ import operator
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from typing import Any, SupportsFloat, SupportsIndex, TypeVar
+from typing import Any, SupportsFloat, SupportsIndex
 
 import torch
 from msgspec.structs import replace
@@ -73,8 +73,6 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.privacy import Receipt
 from swarm.vector.grid import Readable, Vector
 from swarm.vector.outer import OuterStep
-
-T = TypeVar("T")
 
 _log = logging.getLogger("tapestry")
 _POLL_S = 0.2
@@ -317,7 +315,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """
         return 0 if self._model.gradients is None else self._model.gradients.global_step
 
-    def evaluate_base(self, fn: Callable[[nn.Module], T]) -> T | None:
+    def evaluate_base[T](self, fn: Callable[[nn.Module], T]) -> T | None:
         """Call `fn` with the model while it holds the newest Shared Base, and return the result.
 
         The loop's own steps since that base are set aside during the call. In a run with fragments, `fn` is called in
@@ -399,7 +397,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if not self.is_finished and self._evaluations.run_due(self.base_round):
             self._pace.exclude_wait()
 
-    def of_base(self, look: Callable[[nn.Module], T]) -> T | None:
+    def of_base[T](self, look: Callable[[nn.Module], T]) -> T | None:
         """The former name of `evaluate_base`."""
         return self.evaluate_base(look)
 

@@ -14,7 +14,7 @@ import sys
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from swarm.errors import UsageError
 from swarm.platform.files import write_all
@@ -35,8 +35,6 @@ BOARD_VARIABLE = "TAPESTRY_RANKS_FD"
 """Holds the descriptor of the *board*, which has a byte for each rank. The process that started the ranks reads it."""
 WAITING = 1
 """The value of a rank's byte on the board while it waits for other ranks."""
-
-Number = TypeVar("Number", bool, int, float)
 
 
 @contextmanager
@@ -80,7 +78,7 @@ class Ranks:
 
         return dist.is_initialized()
 
-    def broadcast(self, value: Number) -> Number:
+    def broadcast[Number: (bool, int, float)](self, value: Number) -> Number:
         """Return the first rank's value on all ranks."""
         if self._control is None:
             return value

@@ -113,7 +113,7 @@ def _describe_fault(sample: _Sample, tensor: Tensor | None, layer: nn.Module | N
         try:
             error_RC = _probe_sample(layer, sample, input_dtype) - expected_RC
             is_same = error_RC.norm() <= QUANTISED_ERROR * expected_RC.norm()
-        except (RuntimeError, IndexError, TypeError):
+        except RuntimeError, IndexError, TypeError:
             return f"is no linear layer of the shape {list(sample.shape)}"
     return "" if is_same else "has other values"
 

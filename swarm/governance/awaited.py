@@ -149,6 +149,6 @@ def read_awaited(state: Path, now_s: float) -> events.MembersAwaited:
     """Return what the node in a state folder is waiting for. An outdated or damaged report counts as none."""
     try:
         report = msgspec.json.decode(read_file(state / AWAITED_NAME) or b"", type=_Report)
-    except (StateError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except StateError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return NOTHING_AWAITED
     return report.awaited if abs(now_s - report.at) < _OUTDATED_AFTER_S else NOTHING_AWAITED

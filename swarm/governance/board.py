@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeVar
 
 from swarm.chain.restarts import ballot_term
 from swarm.chain.run import Run
@@ -49,8 +48,6 @@ from swarm.versioning import serialization
 BOARD_NAME = "proposals"
 MAX_STATEMENT_BYTES = 256 * wire.KIB
 _ASK_LIMIT_S = 10.0
-
-S = TypeVar("S", bound=Statement)
 
 
 @dataclass(frozen=True)
@@ -282,7 +279,7 @@ class Board:
     def _posted_proposals(self) -> list[PostedProposal]:
         return [parse_proposal(proposed.documents) for _, proposed in self._of_type(wire.Proposed)]
 
-    def _of_type(self, kind: type[S]) -> list[tuple[PeerId, S]]:
+    def _of_type[S: Statement](self, kind: type[S]) -> list[tuple[PeerId, S]]:
         """Return the statements of one type, each with its author."""
         entries = self._statements.values()
         return [(sealed.author, statement) for sealed, statement in entries if isinstance(statement, kind)]

@@ -32,18 +32,18 @@ class Identity:
         self.peer_id = peer_id_of(key.public_key().public_bytes_raw())
 
     @classmethod
-    def generate(cls) -> "Identity":
+    def generate(cls) -> Identity:
         """Generate a new key from the system's randomness."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
-    def from_seed(cls, seed: bytes) -> "Identity":
+    def from_seed(cls, seed: bytes) -> Identity:
         """Derive a key from a 32-byte seed. The result is predictable, so this is only for tests and seeded demos."""
         assert len(seed) == _SEED_BYTES, len(seed)
         return cls(Ed25519PrivateKey.from_private_bytes(seed))
 
     @classmethod
-    def load(cls, path: Path) -> "Identity":
+    def load(cls, path: Path) -> Identity:
         """Read a key file.
 
         Raises:
@@ -75,7 +75,7 @@ class Identity:
         return cls(key)
 
     @classmethod
-    def load_or_make(cls, path: Path) -> "Identity":
+    def load_or_make(cls, path: Path) -> Identity:
         """Read a key file, creating it first if there is none. A crash leaves either a complete file or none.
 
         Raises:

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Generic, NewType, TypeVar
+from typing import NewType
 
 import base58
 from cryptography.exceptions import InvalidSignature
@@ -23,7 +23,6 @@ _PUBLIC_KEY_BYTES = 32
 _MAX_TEXT = 64
 _REMEMBERED = 8192
 """The number of cached public keys. Decoding an author's id would otherwise be a quarter of each verification."""
-R = TypeVar("R")
 
 _IDLE_CALLS_PER_AUTHOR = 8
 _MIN_IDLE_CALLS = 1024
@@ -96,7 +95,7 @@ def _verifier(author: PeerId) -> Ed25519PublicKey:
 def _verify_signature(author: PeerId, signature: bytes, message: bytes) -> bool:
     try:
         _verifier(author).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 
@@ -107,14 +106,14 @@ def signed_bytes(domain: str, message: bytes) -> bytes:
 
 
 @dataclass
-class _AuthorEntry(Generic[R]):
+class _AuthorEntry[R]:
     results: OrderedDict[Hashable, R] = field(default_factory=OrderedDict[Hashable, R])
     """The cached results by their arguments, least recently used first."""
     last_call: int = 0
     """The serial number of the last call about this author."""
 
 
-class AuthorCache(Generic[R]):
+class AuthorCache[R]:
     """Caches a pure function of signed documents, grouped by their authors. Call it as `cache(author, *arguments)`.
 
     A plain LRU cache would keep thousands of documents that no peer ever shows again. Here an author's new document

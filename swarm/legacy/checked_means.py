@@ -85,7 +85,7 @@ class ProductInspector(UnverifiedInspector):
 
     _limiter_type = _AgreementLimiter
 
-    def attach_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
+    def attach_products[M: (wire.ChunkResult, wire.Sum)](self, mean: M, updates: GuardedSum | None) -> M:
         """Return this peer's mean together with its inner products with the updates."""
         if updates is None:
             return mean

@@ -53,7 +53,7 @@ class UnverifiedInspector(Inspector):
 
     _limiter_type = UnverifiedLimiter
 
-    def sign(self, mean: Mean, inputs: bytes = b"", arrived: bytes = b"") -> Mean:
+    def sign[M: (wire.ChunkResult, wire.Sum)](self, mean: M, inputs: bytes = b"", arrived: bytes = b"") -> M:
         return super().sign(mean)
 
     def _describe_wrong_contributors(self, result: Mean) -> str:

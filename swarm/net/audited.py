@@ -13,7 +13,7 @@ Peers may run different releases of Tapestry, so each frame is encoded for the r
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from types import UnionType
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -25,8 +25,6 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.threads import compute
 from swarm.versioning import serialization
-
-F = TypeVar("F")
 
 DIRECTORY = "directory"
 """The recipient that the ledger names for announcements, which stands for the DHT."""
@@ -132,7 +130,7 @@ class AuditedStream:
         return EncodedFrame(payload, self._ledger.digest(payload))
 
     @overload
-    async def receive(self, expected: type[F], max_bytes: int) -> F: ...
+    async def receive[F](self, expected: type[F], max_bytes: int) -> F: ...
     @overload
     async def receive(self, expected: UnionType, max_bytes: int) -> Any: ...
     async def receive(self, expected: Any, max_bytes: int) -> Any:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import closing
 from types import UnionType
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -17,7 +17,6 @@ from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.transport import StreamLostError
 from swarm.sovereignty.permit import Permit
 
-F = TypeVar("F")
 _STRANGER = wire.Hello("", b"")
 """The hello of a caller that has no passport."""
 
@@ -84,7 +83,9 @@ class Caller:
             raise StreamLostError(f"{peer} did not answer within {limit_s:.1f} s") from None
 
     @overload
-    async def ask(self, peer: PeerId, request: wire.Frame, expected: type[F], max_bytes: int, limit_s: float) -> F: ...
+    async def ask[F](
+        self, peer: PeerId, request: wire.Frame, expected: type[F], max_bytes: int, limit_s: float
+    ) -> F: ...
     @overload
     async def ask(
         self, peer: PeerId, request: wire.Frame, expected: UnionType, max_bytes: int, limit_s: float
@@ -106,11 +107,11 @@ class Caller:
             raise ProtocolError(f"{peer} refused: {answer.reason}")
         return answer
 
-    async def try_ask(
+    async def try_ask[F](
         self, peer: PeerId, request: wire.Frame, expected: type[F], max_bytes: int, limit_s: float
     ) -> F | None:
         """Like `ask`, but return None instead of raising, for callers that can do without the answer."""
         try:
             return await self.ask(peer, request, expected, max_bytes, limit_s)
-        except (StreamLostError, ProtocolError):
+        except StreamLostError, ProtocolError:
             return None

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Coroutine, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, BinaryIO, NoReturn, TypeVar
+from typing import Any, BinaryIO, NoReturn
 
 import psutil
 from multiaddr import Multiaddr
@@ -41,8 +41,6 @@ _SETTINGS = "p2pd.json"
 _NO_RELAY = '{"Relay": {"Enabled": false}}'
 """Disables libp2p's own relay, which serves strangers. Ours (`nat/relay.py`) checks passports and keeps a ledger."""
 
-T = TypeVar("T")
-
 
 class Daemon:
     """A running p2pd process, with its control socket and its log."""
@@ -62,7 +60,7 @@ class Daemon:
         notify: Callable[[str], None],
         announce: Sequence[Multiaddr] = (),
         limit_s: float = START_LIMIT_S,
-    ) -> "Daemon":
+    ) -> Daemon:
         """Start p2pd, retrying for up to `limit_s` seconds.
 
         Args:
@@ -88,7 +86,7 @@ class Daemon:
     @classmethod
     async def _try_start(
         cls, identity: Path, listen: Sequence[Multiaddr], announce: Sequence[Multiaddr]
-    ) -> tuple["Daemon | None", str]:
+    ) -> tuple[Daemon | None, str]:
         """Start p2pd once, and return either the ready daemon, or None and the cause of the failure."""
         folder = PrivateFolder()
         (folder.path / _SETTINGS).write_text(_NO_RELAY, encoding="utf-8")
@@ -145,7 +143,7 @@ class Daemon:
         """
         try:
             return psutil.Process(self.pid).io_counters().read_chars
-        except (psutil.Error, AttributeError):
+        except psutil.Error, AttributeError:
             return 0
 
     def log(self) -> str:
@@ -169,7 +167,7 @@ class Daemon:
             f"the libp2p daemon (p2pd) ended with code {code}; its log ends with: {self.log() or 'nothing'}"
         )
 
-    async def during(self, work: Coroutine[Any, Any, T]) -> T:
+    async def during[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` while watching the daemon, and return its result.
 
         Raises:

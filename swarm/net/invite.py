@@ -209,7 +209,7 @@ def _parse_invitation(data: bytes, text: str) -> Invitation:
         name = data[_MEMBER.size : name_end].decode()
         country = country_bytes.decode()
         check_name("name", name)
-    except (struct.error, UnicodeDecodeError, CharterError):
+    except struct.error, UnicodeDecodeError, CharterError:
         raise _not_an_invite(text) from None
     if not is_jurisdiction(country):
         raise _not_an_invite(text)
@@ -225,7 +225,7 @@ def _parse_invite(data: bytes, text: str) -> Invite:
     run_id = data[1 : 1 + _RUN_ID_BYTES]
     try:
         addresses = tuple(_parse_addresses(data[1 + _RUN_ID_BYTES :]))
-    except (ValueError, UsageError):
+    except ValueError, UsageError:
         addresses = ()
     if version != bytes((_VERSION,)) or not 1 <= len(addresses) <= MAX_ADDRESSES:
         raise _not_an_invite(text)

@@ -80,7 +80,7 @@ class LibP2PTransport(BaseTransport):
     @classmethod
     async def attach(
         cls, control: Path, port: Port, identity: Identity, notify: Callable[[str], None]
-    ) -> "LibP2PTransport":
+    ) -> LibP2PTransport:
         """Attach to a running daemon's control socket, and start serving the node's port.
 
         Raises:

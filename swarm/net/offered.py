@@ -82,7 +82,7 @@ def with_ports(hosts: Sequence[Multiaddr], port: int) -> list[Multiaddr]:
 def _parse_host(text: str) -> Multiaddr:
     try:
         address = Multiaddr(without_peer(text) if text.startswith("/") else host_to_multiaddr(text))
-    except (MultiaddrError, ValueError):
+    except MultiaddrError, ValueError:
         raise _not_a_host(text) from None
 
     parts = [(protocol.name, str(value)) for protocol, value in address.items()]

@@ -59,7 +59,7 @@ class Proxy:
         return f"the proxy {self.at}"
 
     @classmethod
-    def from_environment(cls) -> "Proxy | None":
+    def from_environment(cls) -> Proxy | None:
         """Return the proxy in HTTPS_PROXY or ALL_PROXY, if any. Raises ProxyError unless it is an HTTP proxy."""
         proxies = getproxies_environment()
         url = (proxies.get("https") or proxies.get("all") or "").strip()

@@ -173,7 +173,7 @@ class Server:
         except PluginError as error:
             # This machine is at fault. Closing the stream lets the sender continue without it.
             self.sink(events.Note(text=str(error), is_warning=True))
-        except (StreamLostError, TimeoutError):
+        except StreamLostError, TimeoutError:
             return  # The other end has left. Code that depends on that peer notices this by itself.
         finally:
             stream.close()

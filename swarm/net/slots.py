@@ -11,12 +11,9 @@ import ipaddress
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable
 from enum import IntEnum
-from typing import Generic, TypeVar
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import MAX_PEERS
-
-T = TypeVar("T", bound=Hashable)
 
 _FAIR_SHARE = 1 / 128
 """The share of all slots that a site's volunteers keep at a full node."""
@@ -52,7 +49,7 @@ class Priorities:
         return Priority.STRANGER
 
 
-class Slots(Generic[T]):
+class Slots[T: Hashable]:
     """The holders of one resource, with a limit for each site and one in all."""
 
     def __init__(

@@ -2,9 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 async def all_of(*works: Coroutine[Any, Any, None]) -> None:
@@ -35,7 +33,7 @@ async def cancel_all(*tasks: asyncio.Task[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def spawn(tasks: set[asyncio.Task[Any]], work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def spawn[T](tasks: set[asyncio.Task[Any]], work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task, and keep it in `tasks` while it runs, so that the set's owner can cancel it."""
     task = asyncio.create_task(work)
     tasks.add(task)
@@ -93,6 +91,6 @@ async def set_within(event: asyncio.Event, seconds: float) -> bool:
     return True
 
 
-async def wait_until_done(future: "asyncio.Future[Any]") -> None:
+async def wait_until_done(future: asyncio.Future[Any]) -> None:
     """Wait until `future` has ended, without taking its result or raising its error."""
     await asyncio.wait([future])

@@ -15,7 +15,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from multiaddr import Multiaddr
 
@@ -41,7 +41,6 @@ _IDLE_S = 5.0
 """If a tunnel ends after a longer silence than this, the proxy's idle timeout may be the cause."""
 _LOOPBACK = "127.0.0.1"
 
-T = TypeVar("T")
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -380,7 +379,7 @@ def target_of(address: Multiaddr) -> Target:
     return Target(host, port_of([address]))
 
 
-def _remember(cache: dict[Any, T], key: object, value: T) -> None:
+def _remember[T](cache: dict[Any, T], key: object, value: T) -> None:
     """Store a value as the newest in a bounded cache, and drop the oldest if the cache is full."""
     cache.pop(key, None)
     cache[key] = value

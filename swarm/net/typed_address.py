@@ -49,7 +49,7 @@ def parse_address(text: str) -> Multiaddr:
     )
     try:
         host = Multiaddr(host_to_multiaddr(text.lower()))
-    except (MultiaddrError, ValueError):
+    except MultiaddrError, ValueError:
         raise error from None
     (address,) = with_ports([host], DEFAULT_PORT)
     if port_of([address]) == 0:

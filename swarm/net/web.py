@@ -160,7 +160,7 @@ class HttpWeb:
             raise WebLostError(f"no answer within {ANSWER_LIMIT_S:.0f} s") from None
         except httpx2.ProxyError as error:
             raise WebLostError(f"the proxy {urlsplit(proxy).hostname} answers {error}") from None
-        except (httpx2.InvalidURL, httpx2.LocalProtocolError):  # Their messages may quote a key, so drop them.
+        except httpx2.InvalidURL, httpx2.LocalProtocolError:  # Their messages may quote a key, so drop them.
             raise WebRefusedError("its address or key has characters that no request can have") from None
         except (OSError, httpx2.TransportError) as error:
             raise WebLostError(str(error) or type(error).__name__) from None

@@ -151,7 +151,7 @@ class Cleanup:
         data = self.store.load_cleanup()
         try:
             return None if data is None else msgspec.json.decode(data, type=CleanupPlan)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             self._warn("cleanup.json in the state folder is damaged: delete it, and snapshots/*.damaged too")
             return None
 

@@ -387,7 +387,7 @@ class Engine:
 
         try:
             await self._presence.announce()
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             self._note("could not say goodbye in the DHT; the entry expires by itself")
 
         try:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from platformdirs.unix import Unix
 
@@ -53,7 +52,6 @@ CACHE_VARIABLE = "TAPESTRY_RECORD_CACHE"
 _CACHE_FOLDERS = 3
 ASK_LIMIT_S = 10.0
 _NAMES_LIMIT_S = 30.0
-F = TypeVar("F")
 NameRegistries = dict[PeerId, wire.NamesAre | None]
 """For each node that keeps the peers' display names, its unverified list, or None if it has not answered."""
 
@@ -106,7 +104,9 @@ class Entrance:
         release = self._transport.reads(peer)
         return None if release == serialization.FIRST_RELEASE else release
 
-    async def ask(self, peer: PeerId, request: wire.Frame, expected: type[F], limit_s: float = ASK_LIMIT_S) -> F | None:
+    async def ask[F](
+        self, peer: PeerId, request: wire.Frame, expected: type[F], limit_s: float = ASK_LIMIT_S
+    ) -> F | None:
         """Send a request to a peer, and return its answer, or None if it gives none of the expected type."""
         return await self.caller.try_ask(peer, request, expected, wire.MAX_CONTROL_BYTES, limit_s)
 

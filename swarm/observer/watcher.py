@@ -280,7 +280,7 @@ class Watcher:
         self._follow_rules(run, now_s)
         try:
             entries = await self.dht.announcements()
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             self._remark("directory", "the DHT does not answer")
             self._online = None
             return
@@ -349,7 +349,7 @@ class Watcher:
                         records.append(frame.record)
         except ProtocolError as error:
             self._report_fault(peer, str(error))
-        except (StreamLostError, TimeoutError):
+        except StreamLostError, TimeoutError:
             self._heads.pop(peer, None)
             self._note_missed_poll(peer)
         return records

@@ -128,7 +128,7 @@ class ChunkResults:
             waiter.put_nowait(chunk)
         self._on_result(chunk)
 
-    def notify_when_ready(self, chunk: int, waiter: "asyncio.Queue[int]") -> None:
+    def notify_when_ready(self, chunk: int, waiter: asyncio.Queue[int]) -> None:
         """Put the chunk's number into a queue as soon as it has a result."""
         if chunk in self._results:
             waiter.put_nowait(chunk)

@@ -170,7 +170,7 @@ class AuxiliaryResidual:
         self.digests: dict[int, bytes] = {}
         """For each chunk, the digest of the result that must be committed for its pending error to count."""
 
-    def begin(self, round_number: int) -> "AuxiliaryResidual":
+    def begin(self, round_number: int) -> AuxiliaryResidual:
         """Begin an attempt, dropping the errors of any earlier attempt that did not commit, and return self."""
         self._pending.release()
         self._fragment = self._fragments.of_round(round_number)

@@ -31,7 +31,7 @@ class Group:
 
     indices: frozenset[int]
     """All peers in this group, including those of its children."""
-    children: tuple["Group", ...] = ()
+    children: tuple[Group, ...] = ()
     """The child groups, of which a leaf group has none."""
     candidates: tuple[int, ...] = ()
     """In a leaf group, the peers that may own chunks. They are dialable, unless the group has only one peer."""
@@ -119,7 +119,7 @@ class GroupBuilder:
         for index, cohort in zip(non_owners, interleave(vacancies, len(non_owners)), strict=True):
             cohort_indices[cohort].append(index)
 
-        children = tuple(map(self._build_cohort, cohort_indices, owner_teams))
+        children = tuple(map(self._build_cohort, cohort_indices, owner_teams, strict=False))
         if len(children) == 1:
             return children[0]
         return Group(frozenset(shuffled), children, first_children=tuple(interleave(team_capacities, self._chunks)))

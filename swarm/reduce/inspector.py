@@ -17,7 +17,7 @@ Shape letter: n elements of a chunk.
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import msgspec
 
@@ -45,7 +45,8 @@ from swarm.vector.threads import on_loop, scratch
 PRODUCT_BYTES = 8
 """The size of one contributor's row in a mean's `products`, for which every frame has room."""
 
-Mean = TypeVar("Mean", wire.ChunkResult, wire.Sum)
+type Mean = wire.ChunkResult | wire.Sum
+"""The two frames in which an owner sends the mean of a chunk."""
 
 
 class WrongMeanError(ProtocolError):
@@ -145,11 +146,11 @@ class Inspector:
         limiter = self._limiter_type(self.run, self.roster, self.limits)
         return limiter.limit(chunk, closed, codec=codec or self.run.result_codec, residual=residual, share=share)
 
-    def attach_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
+    def attach_products[M: (wire.ChunkResult, wire.Sum)](self, mean: M, updates: GuardedSum | None) -> M:
         """Return this peer's mean unchanged. Only the check by inner products attaches any."""
         return mean
 
-    def sign(self, mean: Mean, inputs: bytes = b"", arrived: bytes = b"") -> Mean:
+    def sign[M: (wire.ChunkResult, wire.Sum)](self, mean: M, inputs: bytes = b"", arrived: bytes = b"") -> M:
         """Return this peer's mean with a signed statement. A wrong mean is signed too, so that others learn of it.
 
         `inputs` and `arrived` are the fields of `wire.MeanMade`.

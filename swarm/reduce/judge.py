@@ -57,7 +57,7 @@ class Agreement(NamedTuple):
     among_others: float
     """How well those others agree with each other, which is the yardstick for `with_others`."""
 
-    def raised_to(self, minimum: float) -> "Agreement":
+    def raised_to(self, minimum: float) -> Agreement:
         """Return this agreement with `with_others` at least as high as `minimum`."""
         return Agreement(max(self.with_others, minimum), self.among_others)
 

@@ -38,7 +38,7 @@ class LinkClaimLimits:
     """The rate that an owner needs for each peer that it serves, or 0 if rounds have no fixed duration."""
 
     @classmethod
-    def for_run(cls, run: Run) -> "LinkClaimLimits | None":
+    def for_run(cls, run: Run) -> LinkClaimLimits | None:
         """Return the limits of a run, or None if its charter takes claims at face value."""
         if not run.bounds_claims:
             return None

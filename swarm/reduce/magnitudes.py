@@ -46,11 +46,11 @@ class Pattern:
         """Whether most elements are untouched."""
         return self.untouched_share > _SPARSE_SHARE
 
-    def may_differ_from(self, typical: "Pattern") -> bool:
+    def may_differ_from(self, typical: Pattern) -> bool:
         """Return whether enough rows are untouched for an honest pattern to be unrelated to the typical one."""
         return typical.is_sparse or min(self.untouched_share, typical.untouched_share) > _PARTLY_SPARSE_SHARE
 
-    def is_nearly_identical(self, other: "Pattern") -> bool:
+    def is_nearly_identical(self, other: Pattern) -> bool:
         """Return whether two patterns are as similar as those of pure weight decay."""
         return float(np.dot(self.magnitudes_s, other.magnitudes_s)) > _WEIGHT_DECAY_CORRELATION
 

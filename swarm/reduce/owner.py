@@ -32,7 +32,7 @@ from swarm.reduce.chunk_queue import ChunkQueue
 from swarm.reduce.delivery import AuxiliaryResidual
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.input_lists import verify_part
-from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
+from swarm.reduce.inspector import WrongMeanError, stated_length
 from swarm.reduce.kept_inputs import Derivation
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Scope
@@ -448,7 +448,9 @@ class Owner:
             return 1.0
         return weight / sum(weights)
 
-    def _sign(self, mean: Mean, derivation: Derivation, updates: GuardedSum | None, arrived: bytes = b"") -> Mean:
+    def _sign[M: (wire.ChunkResult, wire.Sum)](
+        self, mean: M, derivation: Derivation, updates: GuardedSum | None, arrived: bytes = b""
+    ) -> M:
         """Return a mean with this peer's signed statement, and keep its inputs if voters may ask for them."""
         inspector = self._attempt.inspector
         if inspector is None:
@@ -459,7 +461,7 @@ class Owner:
 
     # --- sending sums up ----------------------------------------------------------------------------------------------
 
-    def notify_when_summed(self, chunk: int, outbox: "asyncio.Queue[int]") -> None:
+    def notify_when_summed(self, chunk: int, outbox: asyncio.Queue[int]) -> None:
         """Put the chunk's number into a lane's queue once, as soon as its sum is ready or its result has arrived."""
         if chunk in self.sums or chunk in self._attempt.results:
             outbox.put_nowait(chunk)

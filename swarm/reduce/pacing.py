@@ -49,7 +49,7 @@ class LanePacer:
         """The lanes that have a chunk to send, by their progress. Even hundreds of lanes have few distinct values."""
 
     @contextmanager
-    def lane(self, stream: RateLimitedStream, chunks: int, rate_bps: float | None) -> "Generator[PacedLane]":
+    def lane(self, stream: RateLimitedStream, chunks: int, rate_bps: float | None) -> Generator[PacedLane]:
         """Pace a stream that will send `chunks` chunks. `rate_bps` is its planned rate, or None for no limit."""
         lane = PacedLane(self, stream, chunks)
         if rate_bps is not None:
@@ -61,18 +61,18 @@ class LanePacer:
             stream.limit_rate(None)
             self.progressed.fire()
 
-    def mark_busy(self, lane: "PacedLane") -> None:
+    def mark_busy(self, lane: PacedLane) -> None:
         """Note that a lane has a chunk to send, so that faster lanes wait for it."""
         self._busy.setdefault(lane.progress, set()).add(lane)
 
-    def mark_idle(self, lane: "PacedLane") -> None:
+    def mark_idle(self, lane: PacedLane) -> None:
         """Note that a lane has nothing to send at the moment, so that no other lane waits for it."""
         lanes = self._busy.get(lane.progress, set())
         lanes.discard(lane)
         if not lanes:
             self._busy.pop(lane.progress, None)
 
-    def is_ahead(self, lane: "PacedLane") -> bool:
+    def is_ahead(self, lane: PacedLane) -> bool:
         """Return whether a lane is too far ahead of any busy lane."""
         own_sent, own_chunks = lane.progress
         for other_sent, other_chunks in self._busy:

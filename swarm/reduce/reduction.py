@@ -461,7 +461,7 @@ class Reduction:
             if sender in self._suspected:
                 self._changed.fire()
 
-    async def _send_results(self, stream: AuditedStream, ready: "asyncio.Queue[int]") -> None:
+    async def _send_results(self, stream: AuditedStream, ready: asyncio.Queue[int]) -> None:
         """Send the result of each chunk that appears in `ready`, until the lane ends."""
         attempt = self._attempt
         chunk_count = self._owner.unfinished
@@ -541,7 +541,7 @@ class Reduction:
         try:
             peer = self.roster.peers[owner]
             await self._caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _PROBE_LIMIT_S)
-        except (StreamLostError, ProtocolError):
+        except StreamLostError, ProtocolError:
             self._attempt.report_lost(owner, "owner", "another peer speaks for it, and it does not answer")
             self._owner.lose(owner)
 

@@ -42,7 +42,7 @@ class OwnerLimits:
     fastest_bps: int = MAX_RATE_BPS
 
     @classmethod
-    def for_run(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "OwnerLimits":
+    def for_run(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> OwnerLimits:
         """Derive the limits from a run's charter and the size of its vectors."""
         vector_bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)

@@ -123,7 +123,7 @@ def _allow(ruleset: int, paths: Iterable[str], rights: int) -> None:
     for path in paths:
         try:
             descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             continue  # A path that does not exist, or cannot be reached anyway, needs no rule.
 
         try:

@@ -97,7 +97,7 @@ def _search_folders(binary: Path) -> set[Path]:
     try:
         with binary.open("rb") as file:
             entries = list(_read_search_path(file))
-    except (OSError, ValueError, OverflowError, MemoryError, struct.error):  # The file is damaged.
+    except OSError, ValueError, OverflowError, MemoryError, struct.error:  # The file is damaged.
         return set()
 
     # $ORIGIN is the binary's folder. For a link, that is the link's in a library, and the target's in a program.

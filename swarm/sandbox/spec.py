@@ -55,7 +55,7 @@ class Spec(NamedTuple):
         return json.dumps(self._asdict()).encode()
 
     @classmethod
-    def decode(cls, data: bytes) -> "Spec":
+    def decode(cls, data: bytes) -> Spec:
         fields: dict[str, Any] = json.loads(data)
         for name, value in fields.items():
             if isinstance(value, list):

@@ -52,7 +52,7 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return False
 
     @classmethod
-    def of(cls, dataset: Dataset, *, digest: str = "", files: int = 0, bytes: int = 0) -> "DataUsed":
+    def of(cls, dataset: Dataset, *, digest: str = "", files: int = 0, bytes: int = 0) -> DataUsed:
         """Describe one of a policy's data sets. Without a digest, it is identified only by its name."""
         return cls(
             name=dataset.name,

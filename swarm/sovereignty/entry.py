@@ -62,7 +62,7 @@ class Event(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     private: str
     """The commitment to `ForOwner`, in hex."""
 
-    def leaf(self) -> "Octets":
+    def leaf(self) -> Octets:
         """Return the leaf hash of this event."""
         canonical_event = msgspec.structs.replace(self, at=_canonical_number(self.at))
         return leaf_hash(_encode(canonical_event))
@@ -83,7 +83,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Hex BLAKE3 of the payload."""
     permit: str
     """Id of the permit the gate gave."""
-    salts: "Octets"
+    salts: Octets
     """The consortium tier's salt, followed by the private tier's, 32 bytes each."""
     check: int
     """The CRC-32 of this line up to here, starting from the previous entry's check.
@@ -123,7 +123,7 @@ class Line(msgspec.Struct, frozen=True):
     bytes: int
     digest: str
     permit: str
-    salts: "Octets"
+    salts: Octets
 
 
 def encode_line(line: Line, previous_check: int) -> tuple[bytes, int]:

@@ -36,7 +36,7 @@ class Restrictions:
     votes: bool = True
     """Whether a peer may score a round's proposed model on this data, and send out its vote on the model's quality."""
 
-    def join(self, other: "Restrictions") -> "Restrictions":
+    def join(self, other: Restrictions) -> Restrictions:
         """Return the restrictions on anything that is made from both."""
         if self.residency is None:
             residency = other.residency

@@ -44,7 +44,7 @@ class _WaitingFrames:
     """One sender's frames in order of arrival, packed into 40 bytes each because there may be many."""
 
     digests: bytearray = field(default_factory=bytearray)
-    sizes: "array[int]" = field(default_factory=lambda: array("Q"))
+    sizes: array[int] = field(default_factory=lambda: array("Q"))
 
 
 class FrameInbox:

@@ -74,7 +74,7 @@ class TreeHead(Statement, frozen=True):
     """Unix seconds on the author's clock."""
 
     @classmethod
-    def read(cls, signed: Signed) -> "TreeHead":
+    def read(cls, signed: Signed) -> TreeHead:
         """Verify the author's signature and return the head, or raise `ProtocolError` if it is invalid."""
         head = cls._read(signed, MAX_HEAD_BYTES)
         counts_are_valid = 0 < head.size <= _MAX_COUNT and 0 <= head.round <= _MAX_COUNT
@@ -103,7 +103,7 @@ class FrameReceipt(Statement, frozen=True):
     at: float
 
     @classmethod
-    def read(cls, signed: Signed) -> "FrameReceipt":
+    def read(cls, signed: Signed) -> FrameReceipt:
         """Verify the author's signature and return the receipt, or raise `ProtocolError` if it is invalid."""
         receipt = cls._read(signed, MAX_RECEIPT_BYTES)
         counts_are_valid = 0 < receipt.number <= _MAX_COUNT and 0 <= receipt.bytes <= _MAX_COUNT

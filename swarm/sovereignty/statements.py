@@ -8,13 +8,12 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from swarm.errors import ProtocolError, disk_errors
 from swarm.platform.files import rename_path
 from swarm.sovereignty.signed import Signed, decode_line, encode_line
 
-T = TypeVar("T")
 _BLOCK_BYTES = 64 * 1024
 
 
@@ -50,7 +49,7 @@ def read(path: Path, offset: int = 0) -> Iterator[Signed]:
                 yield decode_line(line)
 
 
-def read_verified(path: Path, verify: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
+def read_verified[T](path: Path, verify: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
     """Yield each valid statement in a file together with its content.
 
     Args:
@@ -61,7 +60,7 @@ def read_verified(path: Path, verify: Callable[[Signed], T], offset: int = 0) ->
             yield signed, verify(signed)
 
 
-def newest_first(path: Path, verify: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
+def newest_first[T](path: Path, verify: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
     """Yield the same as `read_verified` in reverse order, reading only as much of the file as the caller consumes."""
     partial_line = b""
     for end in range(size_bytes(path), 0, -_BLOCK_BYTES):

@@ -49,7 +49,7 @@ class WithdrawnData(msgspec.Struct, frozen=True, kw_only=True):
     """The names of the data sets with any of those versions."""
 
     @classmethod
-    def acknowledging(cls, statement: Withdrawal, at: float) -> "WithdrawnData":
+    def acknowledging(cls, statement: Withdrawal, at: float) -> WithdrawnData:
         """Return the entry by which an operator declares that a peer has none of a statement's data."""
         return cls(id=statement.id, salt=b"", at=at, kind="dataset", name="")
 

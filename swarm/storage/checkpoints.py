@@ -18,7 +18,6 @@ A short stop, such as one for a game, writes neither of them (`memory_checkpoint
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Generic, TypeVar
 
 from swarm import events
 from swarm.chain.run import Run
@@ -42,8 +41,6 @@ _MARGIN_ROUNDS = 2
 _MIN_EXIT_S = 30.0
 _SLOWEST_DISK_BYTES_PER_S = 30e6
 
-T = TypeVar("T")
-
 
 def default_interval_rounds(run: Run) -> int:
     """Return the number of rounds between two checkpoints, unless the write budget requires more."""
@@ -55,7 +52,7 @@ def write_limit_s(size_bytes: int) -> float:
     return _MIN_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
 
 
-class _LatestOnlyQueue(Generic[T]):
+class _LatestOnlyQueue[T]:
     """A queue of items to write, in which a newer item replaces the one that is waiting.
 
     The queue owns its items, and calls `release` with each one after it has been written or replaced.

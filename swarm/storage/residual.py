@@ -248,7 +248,7 @@ async def read_saved_residual(
         await saved.residual.load(
             read, is_in_model_order=fragments.count == 1 or bool(flagged_round & _MODEL_ORDER_FLAG)
         )
-    except (ProtocolError, ValueError):
+    except ProtocolError, ValueError:
         return None
 
     # Asking for one more byte also detects a file that is too long.

@@ -42,7 +42,7 @@ def read_restores(state: Path) -> Restores:
         return Restores()
     try:
         return msgspec.json.decode(data, type=Restores)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise StateError(f"{state / RESTORED_NAME} is damaged: restore the whole state folder again") from None
 
 

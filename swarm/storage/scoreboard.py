@@ -28,7 +28,7 @@ def read_scoreboard(state: Path) -> list[PeerScores]:
         try:
             report = wire.unseal(sealed, wire.ScoreReport)
             member = passports.decode(report.passport).payload.member
-        except (ProtocolError, PassportError):
+        except ProtocolError, PassportError:
             continue
         if report.scores:
             entries.append(PeerScores(peer=sealed.author, member=member, scores=report.scores))

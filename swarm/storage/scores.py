@@ -87,7 +87,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
             examples=self.examples,
         )
 
-    def has_same_sample(self, other: "Series") -> bool:
+    def has_same_sample(self, other: Series) -> bool:
         """Return whether the scores of both series can be compared."""
         return (self.sample, self.examples, self.weights) == (other.sample, other.examples, other.weights)
 
@@ -96,7 +96,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
         points = tuple(point for point in self.points if point.round <= round_number)
         return replace(self, points=points) if points else None
 
-    def after(self, earlier: "Series") -> Self:
+    def after(self, earlier: Series) -> Self:
         """Return this series preceded by the older scores of another one, and thinned to `MAX_POINTS`."""
         older = [point for point in earlier.points if point.round < self.points[0].round]
         series = replace(self, points=(*older, *self.points))

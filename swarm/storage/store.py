@@ -588,7 +588,7 @@ def open_snapshot(path: Path) -> tuple[Readable, ...] | None:
     try:
         tensors = open_vectors(path)
         return tuple(tensors[_vector_name(number)] for number in range(len(tensors)))
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
 
 

@@ -84,7 +84,7 @@ def _read_round(charter: Charter, load_record: LoadRecord, number: int) -> _Stor
         claims |= claims_in(roster.short_seats)  # volunteers that the roster lists compactly, without their joins
         # Joins also carry the verdicts of spot checks, which test whether a peer really trained on what it claims.
         standing = standings(claims, (join.verdicts for join in joins.values()))
-    except (ProtocolError, StateError):
+    except ProtocolError, StateError:
         return None
 
     # Nothing counts for a peer that has failed its spot checks, or in a round that left the base unchanged.
@@ -261,7 +261,7 @@ class TokensOnRecord:
         if stored.amendment not in self._charters:
             try:
                 rules = stored_rules(Run(self._charter), self._load_record, stored.value)
-            except (ProtocolError, StateError):
+            except ProtocolError, StateError:
                 return None
             self._charters[stored.amendment] = rules.charter
         return self._charters[stored.amendment]

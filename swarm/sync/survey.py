@@ -52,7 +52,7 @@ async def survey(caller: Caller, peers: Sequence[PeerId]) -> Survey:
             result.statuses[peer] = status
         except ProtocolError as error:
             result.refusals[peer] = str(error)
-        except (StreamLostError, TimeoutError):
+        except StreamLostError, TimeoutError:
             return
 
     others = [peer for peer in dict.fromkeys(peers) if peer != caller.peer_id]

@@ -11,7 +11,7 @@ oldest rounds are forgotten. Nothing is judged, verified or fetched here.
 """
 
 import math
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -42,8 +42,6 @@ AWAITED = "awaited"
 VOTERS = "voters"
 """The subject of the warning that only one peer votes."""
 
-T = TypeVar("T")
-D = TypeVar("D")
 _content_key = msgspec.json.Encoder(order="deterministic").encode
 """A sort key that depends only on a value's content."""
 
@@ -434,7 +432,7 @@ def reported_digests(facts: Facts, number: int) -> set[str]:
     return {digest for digest, at in facts.rounds[number].digests.items() if at >= valid_since}
 
 
-def value_of(peer: PeerFacts, name: str, kind: type[T], default: D) -> T | D:
+def value_of[T, D](peer: PeerFacts, name: str, kind: type[T], default: D) -> T | D:
     """Return a field of a peer, or `default` if it is unknown or not of the type `kind`."""
     stamp = peer.latest.get(name)
     return stamp.value if stamp is not None and isinstance(stamp.value, kind) else default
@@ -445,7 +443,7 @@ def finite(number: float | None) -> float | None:
     return number if number is not None and math.isfinite(number) else None
 
 
-def _larger(first: T | None, second: T | None) -> T | None:
+def _larger[T](first: T | None, second: T | None) -> T | None:
     """Return the larger of two values, where any value is larger than None."""
     if first is None:
         return second

@@ -21,14 +21,14 @@ class History(msgspec.Struct, frozen=True):
         """Return whether a round belongs into this history."""
         return number == 1 or number % self.stride == 0
 
-    def with_figures(self, number: int, peer: str, figures: RoundFigures) -> "History":
+    def with_figures(self, number: int, peer: str, figures: RoundFigures) -> History:
         """Return the history with a peer's figures for a round, if that is one of its rounds."""
         if not self.keeps(number):
             return self
         reports = self.rounds.get(number, {}) | {peer: figures}
         return History(self.stride, self.rounds | {number: reports}).thinned(MAX_ROUNDS)
 
-    def thinned(self, max_rounds: int) -> "History":
+    def thinned(self, max_rounds: int) -> History:
         """Return a history of at most `max_rounds` rounds, which must be 2 or more."""
         history = self
         while len(history.rounds) > max_rounds:
@@ -37,7 +37,7 @@ class History(msgspec.Struct, frozen=True):
             history = History(wider.stride, kept)
         return history
 
-    def until(self, last_round: int) -> "History":
+    def until(self, last_round: int) -> History:
         """Return the history without the rounds after `last_round`."""
         kept = {number: reports for number, reports in self.rounds.items() if number <= last_round}
         return History(self.stride, kept)

@@ -98,7 +98,7 @@ def is_encoding(name: str) -> bool:
     try:
         # `encode` rejects the codecs that are not for text, such as base64.
         return codecs.lookup(name).name not in _NOT_FOR_FILES and bool("a".encode(name))
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return False
 
 

@@ -64,6 +64,6 @@ def read_stored_name(state: Path) -> str | None:
         name = normalise_name((state / NAME_FILE).read_text(encoding="utf-8"))
     except FileNotFoundError:
         return None
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
     return "" if find_name_problem(name) else name

@@ -2,7 +2,7 @@
 #ifndef TAPESTRY_SHARED_H
 #define TAPESTRY_SHARED_H
 
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030E0000
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <float.h>

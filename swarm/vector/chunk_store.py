@@ -205,7 +205,7 @@ class ChunkStore:
         """What every version returns for a chunk of zeros."""
         self.zeros_n.flags.writeable = False
 
-    def zeros(self, chunks: int) -> "Version":
+    def zeros(self, chunks: int) -> Version:
         """Create a version whose chunks are all zeros, which take no space."""
         return Version(self, array("i", [_ZEROS]) * chunks)
 
@@ -227,7 +227,7 @@ class ChunkStore:
         self.slots.flush(slot, buffer)
         return view.data
 
-    def borrow(self, table: bytes) -> "Version":
+    def borrow(self, table: bytes) -> Version:
         """Open another process's version in the same backing for reading, given its `Version.table`.
 
         The borrowed version holds no references, so it is valid only while the other process keeps its own.
@@ -261,19 +261,19 @@ class ChunkStore:
 
     # --- reference counting, for `Version` ----------------------------------------------------------------------------
 
-    def add_references(self, table: "array[int]") -> None:
+    def add_references(self, table: array[int]) -> None:
         """Count one more reference to each slot in a table."""
         with self._lock:
             for slot in table:
                 if slot != _ZEROS:
                     self._references[slot] += 1
 
-    def drop_references(self, table: "array[int]") -> None:
+    def drop_references(self, table: array[int]) -> None:
         """Count one reference less to each slot in a table, and free the slots that have none left."""
         with self._lock:
             self._drop_references(table)
 
-    def forget(self, table: "array[int]") -> None:
+    def forget(self, table: array[int]) -> None:
         """Drop a table's references later. A finaliser may interrupt code that holds the lock, so this takes none."""
         self._forgotten.append(table)
 
@@ -298,7 +298,7 @@ class ChunkStore:
         while self._forgotten:
             self._drop_references(self._forgotten.popleft())
 
-    def _drop_references(self, table: "array[int]") -> None:
+    def _drop_references(self, table: array[int]) -> None:
         for slot in table:
             if slot != _ZEROS:
                 self._references[slot] -= 1
@@ -323,7 +323,7 @@ class Pinned(ABC):
 class Version(Pinned):
     """The chunks of one vector, as bytes. Release it as you would close a file, instead of relying on the collector."""
 
-    def __init__(self, store: ChunkStore, table: "array[int]", *, is_borrowed: bool = False) -> None:
+    def __init__(self, store: ChunkStore, table: array[int], *, is_borrowed: bool = False) -> None:
         self.store = store
         self._table: array[int] | None = table
         self._finaliser = None if is_borrowed else weakref.finalize(self, store.forget, table)
@@ -384,7 +384,7 @@ class Version(Pinned):
         table[chunk] = _ZEROS
         self.store.drop_references(array("i", [old_slot]))
 
-    def take(self, chunk: int, other: "Version") -> None:
+    def take(self, chunk: int, other: Version) -> None:
         """Give a chunk the content that it has in another version of the same store, by sharing that slot."""
         assert other.store is self.store and self._finaliser is not None
         slot = other._slots[chunk]
@@ -392,7 +392,7 @@ class Version(Pinned):
         self.clear(chunk)
         self._slots[chunk] = slot
 
-    def pin(self) -> "Version":
+    def pin(self) -> Version:
         """Return a snapshot that the caller must release. Writes to either version leave the other unchanged.
 
         The snapshot of a borrowed version is only borrowed as well.
@@ -412,6 +412,6 @@ class Version(Pinned):
             self.store.drop_references(table)
 
     @property
-    def _slots(self) -> "array[int]":
+    def _slots(self) -> array[int]:
         assert self._table is not None, "this version was released"
         return self._table

@@ -31,7 +31,7 @@ class DeclaredRule(OuterRule):
     def __init__(self, start: int = 0) -> None:
         self._start = start
 
-    def from_element(self, start: int) -> "DeclaredRule":
+    def from_element(self, start: int) -> DeclaredRule:
         return DeclaredRule(start)
 
     def _apply(

@@ -112,7 +112,7 @@ class TensorSpan:
             return values_n
         return _as_tensor(values_n).to(self.whole.dtype).float().numpy()
 
-    def pieces(self, chunk_elements: int = _DEVICE_PIECE_ELEMENTS) -> Iterator["TensorPiece"]:
+    def pieces(self, chunk_elements: int = _DEVICE_PIECE_ELEMENTS) -> Iterator[TensorPiece]:
         """Cut the span into small pieces that cross no chunk boundary. A non-contiguous tensor is a single piece."""
         tensor = self.tensor
         max_elements = _CPU_PIECE_ELEMENTS if tensor.device.type == "cpu" else _DEVICE_PIECE_ELEMENTS

@@ -18,7 +18,7 @@ else:
         from swarm.vector import _kernels as _implementation
 
         _ = _implementation.checksum_of_halves  # a module that was compiled from older sources may lack this
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         from swarm.vector.fallback import kernels as _implementation
 
 kernels = _implementation

@@ -87,7 +87,7 @@ class OuterRule(ABC):
         """Return the state vectors before the first step."""
         return tuple(np.zeros(elements, self.state_dtype) for _ in range(self.vectors))
 
-    def from_element(self, start: int) -> "OuterRule":
+    def from_element(self, start: int) -> OuterRule:
         """Return the rule for a slice that begins at this element of the model. Most rules treat all elements alike."""
         return self
 

@@ -80,7 +80,7 @@ class SecureCodes:
             return min(steps, MAX_BYTE_STEPS // self.group_peers)
         return steps
 
-    def with_steps(self, steps: int) -> "SecureCodes":
+    def with_steps(self, steps: int) -> SecureCodes:
         """Return these codes with another L."""
         return replace(self, given_steps=steps)
 

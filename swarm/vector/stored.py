@@ -155,7 +155,7 @@ class Int8Chunks:
         self._version = version
 
     @classmethod
-    def zeros(cls, grid: Grid, store: ChunkStore | None = None) -> "Int8Chunks":
+    def zeros(cls, grid: Grid, store: ChunkStore | None = None) -> Int8Chunks:
         """Create a vector of zeros, by default in a new store in memory."""
         if store is None:
             store = ChunkStore(int8_slot_bytes(grid))
@@ -199,7 +199,7 @@ class Int8Chunks:
         with self.writing(chunk) as data:
             data[:] = np.frombuffer(codes, np.uint8)
 
-    def take(self, chunk: int, other: "Int8Chunks") -> None:
+    def take(self, chunk: int, other: Int8Chunks) -> None:
         """Give a chunk the values that it has in another vector of the same store, without copying them."""
         self._version.take(chunk, other._version)
 
@@ -219,7 +219,7 @@ class Int8Chunks:
         """Return a view of a chunk's encoding, valid until it changes or is released. An absent chunk is all zeros."""
         return self._version.read(chunk)[: self._chunk_bytes(chunk)].data
 
-    def pin(self) -> "Int8Chunks":
+    def pin(self) -> Int8Chunks:
         """Return a copy-on-write snapshot, for example for another thread, which must release it."""
         return Int8Chunks(self.grid, self._version.pin())
 

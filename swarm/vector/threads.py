@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from queue import SimpleQueue
-from typing import Any, NamedTuple, TypeVar, TypeVarTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -45,9 +45,6 @@ _CORES = min(16, allowed_cores())
 _THREADS = _CORES + 1
 """One thread remains free for other work, even while a pass on all cores is waiting for a disk."""
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
-
 
 class _ThreadState(threading.local):
     deferred_calls: list[Callable[[], object]] | None = None
@@ -67,7 +64,7 @@ _thread = _ThreadState()
 _worker_times = [_WorkerTime(past_jobs_s=0.0)] * _THREADS
 
 
-class Job(asyncio.Future[T]):
+class Job[T](asyncio.Future[T]):
     """A future for work that starts in a thread at once. `run_in_executor` would cost the loop several times more."""
 
     def __init__(self, work: Callable[[], T]) -> None:
@@ -139,14 +136,14 @@ class Yielder:
             await asyncio.sleep(0)
 
 
-async def compute(size_bytes: int, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+async def compute[T, *Arguments](size_bytes: int, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Call `work`, in a thread if the `size_bytes` that it processes are many, and directly otherwise."""
     if size_bytes < THREADED_FROM_BYTES:
         return work(*arguments)
     return await in_thread(work, *arguments)
 
 
-async def in_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+async def in_thread[T, *Arguments](work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Call `work` in a thread. Even a cancelled caller waits for it, so the caller's buffers outlast the work."""
     job = Job(partial(work, *arguments))
     try:
@@ -159,7 +156,7 @@ async def in_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> 
             call()
 
 
-def on_loop(call: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
+def on_loop[*Arguments](call: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
     """Make a call on the event loop. Within `in_thread`, it is made after the work, unless the caller is cancelled."""
     if _thread.deferred_calls is None:
         call(*arguments)
@@ -177,7 +174,7 @@ def scratch(elements: int) -> Vector:
     return _thread.scratch[:elements]
 
 
-async def map_chunks(grid: Grid, work: Callable[[int], T], chunks: Sequence[int], *vectors: object) -> list[T]:
+async def map_chunks[T](grid: Grid, work: Callable[[int], T], chunks: Sequence[int], *vectors: object) -> list[T]:
     """Return `work(chunk)` for each chunk, in order. Several run at once, but none after this has returned or raised.
 
     Pass the vectors that the work reads or writes as `vectors` if they may be stored in files.
@@ -220,7 +217,7 @@ class JobGroup:
         self._changed = threading.Condition()
         self._is_closed = False
 
-    async def run(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    async def run[T, *Arguments](self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
         """Call `work`, in a thread if the chunks are large. If it still awaits a thread at `close`, it is cancelled."""
         if self._runs_directly:
             return work(*arguments)
@@ -236,7 +233,7 @@ class JobGroup:
         self._is_closed = True
         self.join()
 
-    def _run(self, work: Callable[[], T]) -> T:
+    def _run[T](self, work: Callable[[], T]) -> T:
         with self._changed:
             if self._is_closed:
                 raise asyncio.CancelledError

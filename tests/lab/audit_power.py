@@ -63,7 +63,7 @@ def measure(
         return weights_N
 
     base_N = train_on(draw_sequences([*chain(*texts)], first_steps * _BATCH))
-    read = [*map(draw_sequences, texts, counts)]
+    read = [*map(draw_sequences, texts, counts, strict=True)]
     updates = []
     for tokens_SL in read:
         load_vector(model, base_N)

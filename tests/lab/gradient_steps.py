@@ -19,6 +19,9 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any, Literal
 
+import benchmarks.hivemind_patches  # noqa: F401
+
+# isort: split
 import hivemind
 import msgspec
 import numpy as np

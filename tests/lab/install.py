@@ -2,7 +2,7 @@
 
 uv ignores `constraints.txt`, so it chooses the newest releases that `pyproject.toml` allows. The lab installs the
 committed code from a clone, runs the consortium tutorial's commands with that installation, and then runs the
-training tests in it. It needs Python 3.11, about 8 GB of disk and 8 GB of memory. Exit code 1 if a bar is missed.
+training tests in it. It needs Python 3.14, about 8 GB of disk and 8 GB of memory. Exit code 1 if a bar is missed.
 """
 
 import argparse

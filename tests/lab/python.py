@@ -32,11 +32,11 @@ TESTS = (
     "tests/unit/sync",
     "tests/unit/vector",
     "tests/unit/net",  # asyncio and uvloop
-    "tests/unit/charter",  # msgspec reads annotations, which 3.14 evaluates late
+    "tests/unit/charter",  # msgspec reads annotations
     "tests/compat/growing",
     "tests/compat/programs",  # typer does too
-    "tests/unit/peers/data/test_documents.py",  # zstd is in the standard library from 3.14 on
-    "tests/unit/sandbox",  # multiprocessing starts by a fork server from 3.14 on
+    "tests/unit/peers/data/test_documents.py",
+    "tests/unit/sandbox",
     "tests/processes/test_swarm.py",
 )
 _DESCRIBE = """
@@ -131,7 +131,7 @@ def bars(version: str, result: dict[str, Any]) -> dict[str, bool]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--version", default="3.14")
+    parser.add_argument("--version", default="3.15")
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps installation and run")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()

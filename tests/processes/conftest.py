@@ -80,7 +80,7 @@ class Fleet:
         self.peers[name] = Peer(self.folder / name, *argv, *options, terminal_fd=terminal_fd)
         return self.peers[name]
 
-    def start_all(self) -> "Fleet":
+    def start_all(self) -> Fleet:
         """Start each member's peer unless it runs already, and wait for a new round with the updates of all."""
         self.bootstrap.start()
         members = self.credentials.members

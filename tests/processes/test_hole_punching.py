@@ -62,7 +62,7 @@ class RelayedStream:
         if self.in_use.locked():
             self.in_use.release()
 
-    async def open(self) -> "RelayedStream":
+    async def open(self) -> RelayedStream:
         """Return this stream as if it were a new one, as soon as its previous user has closed it."""
         await self.in_use.acquire()
         return self

@@ -11,8 +11,6 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
-from dp_accounting.rdp import RdpAccountant
 from msgspec.structs import replace
 
 from peers.demo.peer import count_masked_frames, summarize_privacy
@@ -31,6 +29,7 @@ from swarm.vector.grid import Grid
 from tests.processes.commands import LIMIT_S, RunningCommand, assert_same_states, digests_by_round, wait_for
 from tests.processes.conftest import Bootstrap, Fleet
 from tests.processes.credentials import EVALUATION_TABLE, TRAINING, Credentials
+from tests.reference_accountant import reference_epsilon
 from tests.unit.peers.training.scored_data import make_questions, write_json_lines
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps
@@ -115,10 +114,8 @@ def test_private_trainer_scores_only_its_evaluation_data(fleet: Fleet) -> None:
 
 def test_epsilon_matches_dp_accounting_for_the_steps_taken(fleet: Fleet, sampling_rate: float) -> None:
     """Google's library dp_accounting is the independent reference."""
-    reference = RdpAccountant()
-    one_step = PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(NOISE_MULTIPLIER))
-    reference.compose(SelfComposedDpEvent(one_step, AFFORDED_STEPS))
-    expected_epsilon = reference.get_epsilon(fleet.credentials.charter.privacy.delta)
+    charge = Charge(noise_multiplier=NOISE_MULTIPLIER, sample_rate=sampling_rate, steps=AFFORDED_STEPS)
+    expected_epsilon = reference_epsilon(charge, delta=fleet.credentials.charter.privacy.delta)
 
     spent = fleet["ada"].events_of(events.PrivacySpent)[-1]
 

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from string import ascii_lowercase
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from peers.cli.run import rekey, restart, sign
 from peers.cli.run.expel import expel_member
@@ -34,8 +34,7 @@ from tests.simulated.steering import CheckKey, run_with_key
 from tests.simulated.swarm_helpers import id_of, round_context
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 
-T = TypeVar("T")
-Command = Callable[[Visit], Awaitable[T]]
+type Command[T] = Callable[[Visit], Awaitable[T]]
 _FIRST_NEW_KEY = 1000
 
 
@@ -47,7 +46,7 @@ class Decisions(NamedTuple):
     withdrawals: frozenset[str]
 
     @classmethod
-    def of(cls, rules: Rules) -> "Decisions":
+    def of(cls, rules: Rules) -> Decisions:
         member_keys = {member.name: rules.key_of(member) for member in rules.active_members}
         return cls(rules.epoch, member_keys, frozenset(entry.data.id for entry in rules.revoked.withdrawals))
 
@@ -97,11 +96,11 @@ class Consortium(RelayedSimulation):
             if any(isinstance(task.exception(), PassportError | CharterError) for task in ended):
                 self.kill(number)
 
-    async def command(self, member: int, work: Command[T], check_key: CheckKey = check_member) -> T:
+    async def command[T](self, member: int, work: Command[T], check_key: CheckKey = check_member) -> T:
         """Run a command with a member's current key."""
         return await self.visit(self.keys[member], work, check_key)
 
-    async def visit(self, key: Identity, work: Command[T], check_key: CheckKey) -> T:
+    async def visit[T](self, key: Identity, work: Command[T], check_key: CheckKey) -> T:
         """Run a command with any key."""
         return await run_with_key(self, key, work, check_key, through=self.through)
 

@@ -7,7 +7,7 @@ knows only the founding charter, and derives the rules from the documents that t
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from multiaddr import Multiaddr
 
@@ -34,7 +34,6 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation
 FOUNDER = 99
 """The peer number under which the founder visits."""
 OTHER_FOUNDER = 98
-T = TypeVar("T")
 CheckKey = Callable[[Run, PeerId], None]
 """Raises if a key may not run a command, as `check_member` does."""
 
@@ -76,7 +75,7 @@ def visitor_id(member: int = 0, visitor: int = 0) -> PeerId:
     return id_of(200 + 16 * visitor + member)
 
 
-async def run_as_member(
+async def run_as_member[T](
     sim: Simulation,
     work: Callable[[Visit], Awaitable[T]],
     check_key: CheckKey = check_member,
@@ -89,7 +88,7 @@ async def run_as_member(
     return await _visit(sim, visitor_id(member, visitor), MEMBER_KEYS[member], work, check_key, through)
 
 
-async def run_with_key(
+async def run_with_key[T](
     sim: Simulation,
     key: Identity,
     work: Callable[[Visit], Awaitable[T]],
@@ -102,7 +101,7 @@ async def run_with_key(
     return await _visit(sim, visitor_id(0, visitor), key, work, check_key, through)
 
 
-async def _visit(
+async def _visit[T](
     sim: Simulation,
     own_id: PeerId,
     key: Identity,

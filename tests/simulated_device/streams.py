@@ -19,9 +19,9 @@ _Work = deque[tuple[int, Callable[[], object]]]
 class Stream(torch.cpu.Stream):
     """A queue of non-blocking copies, which are numbered from 1."""
 
-    every: ClassVar["WeakSet[Stream]"] = WeakSet()
+    every: ClassVar[WeakSet[Stream]] = WeakSet()
     """All streams that exist."""
-    current: ClassVar["Stream"]
+    current: ClassVar[Stream]
     # FSDP in torch 2.16 passes these to an operator that does nothing.
     stream_id = device_index = device_type = 0
 
@@ -52,15 +52,15 @@ class Stream(torch.cpu.Stream):
     def synchronize(self) -> None:
         self.show_to_host(self.issued)
 
-    def record_event(self) -> "Event":
+    def record_event(self) -> Event:
         event = Event()
         event.record(self)
         return event
 
-    def wait_event(self, event: "Event") -> None:
+    def wait_event(self, event: Event) -> None:
         event.wait(self)
 
-    def wait_stream(self, stream: "Stream") -> None:
+    def wait_stream(self, stream: Stream) -> None:
         self.wait_event(stream.record_event())
 
 

@@ -18,24 +18,28 @@ from swarm.node.lifecycle import paths
 def bootstrap(
     final_model: FinalModel,
     charter: Annotated[
-        Path | None, typer.Option(help="The charter or its draft, with its initial weights beside it.")
+        Path | None, typer.Option(description="The charter or its draft, with its initial weights beside it.")
     ] = None,
     listen: Annotated[
-        str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")
+        str, typer.Option(description="Multiaddr to listen on; port 0 is any free one.")
     ] = paths.BOOTSTRAP_ADDRESS,
-    announce: Annotated[list[str] | None, typer.Option(metavar="HOST[:PORT]", help=options.ANNOUNCE_HELP)] = None,
-    forward_port: Annotated[bool, typer.Option("--forward-port", help=options.FORWARD_HELP)] = False,
+    announce: Annotated[
+        list[str] | None, typer.Option(metavar="HOST[:PORT]", description=options.ANNOUNCE_HELP)
+    ] = None,
+    forward_port: Annotated[bool, typer.Option("--forward-port", description=options.FORWARD_HELP)] = False,
     identity: Annotated[
         Path | None,
         typer.Option(
-            help="Key file; keep it, and the address stays the same. If left out, the one that `tapestry found` put "
+            description="Key file; keep it, and the address stays the same. "
+            "If left out, the one that `tapestry found` put "
             "beside the charter, or one made in --state."
         ),
     ] = None,
     state: Annotated[
         Path | None,
         typer.Option(
-            help="Folder for the key, the model, votes and the ledger; one per run in ~/.local/state/tapestry if "
+            description="Folder for the key, the model, votes and the ledger; one per run in "
+            "~/.local/state/tapestry if "
             "left out."
         ),
     ] = None,
@@ -43,49 +47,63 @@ def bootstrap(
         list[Path] | None,
         typer.Option(
             metavar="DIR",
-            help="A corpus of the charter to give to peers, unless it is where `found` saw it. Repeat for more.",
+            description="A corpus of the charter to give to peers, unless it is where `found` saw it. Repeat for more.",
         ),
     ] = None,
     adopt: Annotated[
         Path | None,
         typer.Option(
-            metavar="MODEL", help="The frozen weights to give to peers, unless they are where `found` saw them."
+            metavar="MODEL", description="The frozen weights to give to peers, unless they are where `found` saw them."
         ),
     ] = None,
     join: Annotated[
         list[str] | None,
         typer.Option(
             metavar="INVITE",
-            help="Be a second server of the run with this invite or address. With --charter: fetch a lost state.",
+            description="Be a second server of the run with this invite or address. "
+            "With --charter: fetch a lost state.",
         ),
     ] = None,
-    checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
-    memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
+    checkpoint_disk: Annotated[
+        float | None, typer.Option(metavar="GB", description=options.CHECKPOINT_DISK_HELP)
+    ] = None,
+    memory_gb: Annotated[float | None, typer.Option(metavar="GB", description=options.MEMORY_HELP)] = None,
     stay: Annotated[
         bool,
-        typer.Option("--stay", help="Give out the model after the run's finish, until Ctrl+C. A terminal implies it."),
+        typer.Option(
+            "--stay", description="Give out the model after the run's finish, until Ctrl+C. A terminal implies it."
+        ),
     ] = False,
-    no_stay: Annotated[bool, typer.Option("--no-stay", help="Exit at the run's finish, even in a terminal.")] = False,
+    no_stay: Annotated[
+        bool, typer.Option("--no-stay", description="Exit at the run's finish, even in a terminal.")
+    ] = False,
     hook: Annotated[
         str | None,
         typer.Option(
             metavar="COMMAND|URL",
             envvar="TAPESTRY_HOOK",
-            help="Gets alarms, pauses and the coming decay: a command as text on its input, a URL as a JSON POST.",
+            description="Gets alarms, pauses and the coming decay: a command as text on its input, "
+            "a URL as a JSON POST.",
         ),
     ] = None,
-    plain: Annotated[bool, typer.Option("--plain", help="Only let peers in: keep no model, and do not vote.")] = False,
+    plain: Annotated[
+        bool, typer.Option("--plain", description="Only let peers in: keep no model, and do not vote.")
+    ] = False,
     anyway: Annotated[
-        bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
+        bool,
+        typer.Option(
+            "--anyway", description="Be an auxiliary peer even on a small machine, or with a new state folder."
+        ),
     ] = False,
     reinvite: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="For a draft: replace this member's invitation.")
+        list[str] | None, typer.Option(metavar="NAME", description="For a draft: replace this member's invitation.")
     ] = None,
     without: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="For a draft: continue without this member.")
+        list[str] | None, typer.Option(metavar="NAME", description="For a draft: continue without this member.")
     ] = None,
     verbose: Annotated[
-        bool, typer.Option("--verbose", help="Also print what the node serves, further commands, and every round.")
+        bool,
+        typer.Option("--verbose", description="Also print what the node serves, further commands, and every round."),
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:

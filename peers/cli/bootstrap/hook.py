@@ -86,7 +86,7 @@ class Hook(AbstractContextManager["Hook"]):
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._keep_delivering, daemon=True)
 
-    def __enter__(self) -> "Hook":
+    def __enter__(self) -> Hook:
         self._thread.start()
         return self
 

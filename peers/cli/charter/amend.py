@@ -23,22 +23,22 @@ from swarm.identity.key import Identity
 from swarm.text.escaping import shell_word
 from swarm.text.names import format_names
 
-app = typer.Typer(help="Change the rules of a running run: admit members, move its end, change limits.")
+app = typer.Typer(description="Change the rules of a running run: admit members, move its end, change limits.")
 
 _RENEW_PASSPORTS_NOTE = (
     "note: passports keep their old end. Issue new ones with `tapestry passport issue --documents FILE`, also for a "
     "bootstrap.passport beside the charter\n"
 )
-File = Annotated[Path, typer.Argument(help="An amendment file.")]
+File = Annotated[Path, typer.Argument(description="An amendment file.")]
 
 
 @app.command("new")
 def new(
-    out: Annotated[Path, typer.Argument(help="Where to write the amendment; must not exist yet.")],
+    out: Annotated[Path, typer.Argument(description="Where to write the amendment; must not exist yet.")],
     charter: CharterOption,
-    to: Annotated[Path, typer.Option(help="The new charter: a copy of the one in force, edited (TOML).")],
-    reason: Annotated[str, typer.Option(help="Why, in a sentence that every peer shows.")],
-    from_round: Annotated[int, typer.Option(min=1, help="First round that it may govern.")] = 1,
+    to: Annotated[Path, typer.Option(description="The new charter: a copy of the one in force, edited (TOML).")],
+    reason: Annotated[str, typer.Option(description="Why, in a sentence that every peer shows.")],
+    from_round: Annotated[int, typer.Option(ge=1, description="First round that it may govern.")] = 1,
     documents: DocumentsOption = None,
     invite: InviteOption = None,
     json: JsonFlag = False,
@@ -81,7 +81,7 @@ def new(
 def sign(
     file: File,
     charter: CharterOption,
-    identity: Annotated[Path, typer.Option(help="Key file of a member in force.")],
+    identity: Annotated[Path, typer.Option(description="Key file of a member in force.")],
     documents: DocumentsOption = None,
     json: JsonFlag = False,
 ) -> None:

@@ -19,17 +19,17 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 
-app = typer.Typer(help="Make, sign, check and print the charter of a run.")
+app = typer.Typer(description="Make, sign, check and print the charter of a run.")
 app.command("new")(new.new)
 app.add_typer(amend.app, name="amend")
 app.add_typer(restart.app, name="restart")
 
-File = Annotated[Path, typer.Argument(help="A charter file.")]
+File = Annotated[Path, typer.Argument(description="A charter file.")]
 
 
 @app.command("sign")
 def sign(
-    file: File, identity: Annotated[Path, typer.Option(help="Key file of a founder.")], json: JsonFlag = False
+    file: File, identity: Annotated[Path, typer.Option(description="Key file of a founder.")], json: JsonFlag = False
 ) -> None:
     """Add a founder's signature to a charter file."""
     signed = sign_charter(files.read(file), Identity.load(identity))
@@ -53,7 +53,9 @@ def show_charter(
     file: File,
     documents: DocumentsOption = None,
     invite: InviteOption = None,
-    toml: Annotated[bool, typer.Option("--toml", help="Print it as unsigned TOML, to edit for an amendment.")] = False,
+    toml: Annotated[
+        bool, typer.Option("--toml", description="Print it as unsigned TOML, to edit for an amendment.")
+    ] = False,
     json: JsonFlag = False,
 ) -> None:
     """Print a charter as a table: what it fixes, who takes part, and what to be aware of.

@@ -24,7 +24,7 @@ from swarm.text.escaping import shell_word
 
 def new(
     context: typer.Context,
-    out: Annotated[Path, typer.Argument(help="Where to write the charter (TOML); must not exist yet.")],
+    out: Annotated[Path, typer.Argument(description="Where to write the charter (TOML); must not exist yet.")],
     name: Annotated[str, option(None, "TEXT", "Name of the run, for people.")],
     region: Annotated[
         list[str], option(None, "NAME=COUNTRY,...", "A region and its countries, by name or code. Repeat for each.")

@@ -34,36 +34,40 @@ from swarm.text.escaping import shell_word
 if TYPE_CHECKING:
     from swarm.chain.position import ChainPosition
 
-app = typer.Typer(help="Give a run new voters when the majority of its old ones is lost for good.")
+app = typer.Typer(description="Give a run new voters when the majority of its old ones is lost for good.")
 
-File = Annotated[Path, typer.Argument(help="A restart document.")]
+File = Annotated[Path, typer.Argument(description="A restart document.")]
 
 
 @app.command("new")
 def new(
-    out: Annotated[Path, typer.Argument(help="Where to write the document; must not exist yet.")],
+    out: Annotated[Path, typer.Argument(description="Where to write the document; must not exist yet.")],
     charter: CharterOption,
     peer: Annotated[
         list[str],
         typer.Option(
-            help="PEERID or MEMBER=PEERID that votes on the next round; --state knows the members. Repeat for each."
+            description="PEERID or MEMBER=PEERID that votes on the next round; --state knows the members. "
+            "Repeat for each."
         ),
     ],
     state: Annotated[
         Path | None,
-        typer.Option(help="State folder of a surviving peer. The run resumes from its last record, or from --round."),
+        typer.Option(
+            description="State folder of a surviving peer. The run resumes from its last record, or from --round."
+        ),
     ] = None,
     round_number: Annotated[
-        int | None, typer.Option("--round", min=0, help="The last round that counts; all after it are taken back.")
+        int | None,
+        typer.Option("--round", ge=0, description="The last round that counts; all after it are taken back."),
     ] = None,
     record: Annotated[
-        str, typer.Option(help="Without --state: the hex digest of that round's record; none for round 0.")
+        str, typer.Option(description="Without --state: the hex digest of that round's record; none for round 0.")
     ] = "",
     witness: Annotated[
-        list[str] | None, typer.Option(help="Peer id that votes but never reduces; the charter's no longer do.")
+        list[str] | None, typer.Option(description="Peer id that votes but never reduces; the charter's no longer do.")
     ] = None,
     term: Annotated[
-        int | None, typer.Option(min=1, help="Number of this restart; one more than the last one's if left out.")
+        int | None, typer.Option(ge=1, description="Number of this restart; one more than the last one's if left out.")
     ] = None,
     json: JsonFlag = False,
 ) -> None:
@@ -111,7 +115,7 @@ def new(
 def sign(
     file: File,
     charter: CharterOption,
-    identity: Annotated[Path, typer.Option(help="Key file of a founder.")],
+    identity: Annotated[Path, typer.Option(description="Key file of a founder.")],
     documents: DocumentsOption = None,
     json: JsonFlag = False,
 ) -> None:
@@ -227,7 +231,7 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     )
 
 
-def _banned_peers(rules: Rules, target: "ChainPosition", last: "ChainPosition") -> frozenset[str]:
+def _banned_peers(rules: Rules, target: ChainPosition, last: ChainPosition) -> frozenset[str]:
     """Return the peers whose votes would not count under these rules, after a restart from `target`."""
     # A volunteer issues its own passport, so a revocation names it both as the issuer and as the peer.
     banned: set[str] = {entry.peer for entry in rules.revoked.entries if entry.key == entry.peer}

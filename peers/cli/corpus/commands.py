@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from peers.cli.corpus.source import TextSource
     from peers.data.shards.manifest import Corpus
 
-app = typer.Typer(help="Pack text into token shards, and check and show them.")
+app = typer.Typer(description="Pack text into token shards, and check and show them.")
 
-_Folder = Annotated[Path, typer.Argument(metavar="DIR", help="A corpus, as `corpus pack` writes it.")]
+_Folder = Annotated[Path, typer.Argument(metavar="DIR", description="A corpus, as `corpus pack` writes it.")]
 
 
 @app.command("pack")
@@ -30,35 +30,43 @@ def pack_corpus(
     folder: Annotated[
         Path,
         typer.Argument(
-            help="Data folder, as for `tapestry join --data`; or a Hugging Face data set, as "
+            description="Data folder, as for `tapestry join --data`; or a Hugging Face data set, as "
             "hf://datasets/OWNER/NAME, with an optional @REVISION and /CONFIG, /FOLDER or /PATTERN."
         ),
     ],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Where to write the corpus; must not exist yet.")],
+    out: Annotated[Path, typer.Option(metavar="DIR", description="Where to write the corpus; must not exist yet.")],
     tokenizer: Annotated[
         Path | None,
         typer.Option(
             metavar="MODEL",
-            help="Folder or Hugging Face id with a tokenizer; without it a new one is trained on the text.",
+            description="Folder or Hugging Face id with a tokenizer; without it a new one is trained on the text.",
         ),
     ] = None,
     chat_template: Annotated[
-        Path | None, typer.Option(metavar="FILE_OR_MODEL", help="For --tokenizer: a Jinja file, a model's, or plain.")
+        Path | None,
+        typer.Option(metavar="FILE_OR_MODEL", description="For --tokenizer: a Jinja file, a model's, or plain."),
     ] = None,
     vocabulary: Annotated[
-        int | None, typer.Option(metavar="N", help="Tokens of a new tokenizer, 257 to 32,768; the most if left out.")
+        int | None,
+        typer.Option(metavar="N", description="Tokens of a new tokenizer, 257 to 32,768; the most if left out."),
     ] = None,
     tokens: Annotated[
-        str | None, typer.Option(metavar="N", help="Stop after this many tokens, such as 2B; all text if left out.")
+        str | None,
+        typer.Option(metavar="N", description="Stop after this many tokens, such as 2B; all text if left out."),
     ] = None,
     field: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The field with the text in rows, instead of the policy's.")
+        str | None,
+        typer.Option(metavar="NAME", description="The field with the text in rows, instead of the policy's."),
     ] = None,
     drop_duplicates: Annotated[
-        bool, typer.Option("--drop-duplicates", help="Leave out documents and conversations that equal an earlier one.")
+        bool,
+        typer.Option(
+            "--drop-duplicates", description="Leave out documents and conversations that equal an earlier one."
+        ),
     ] = False,
     policy: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Policy file that labels the data, instead of the folder's.")
+        Path | None,
+        typer.Option(metavar="FILE", description="Policy file that labels the data, instead of the folder's."),
     ] = None,
     licence: Annotated[
         str | None,
@@ -66,13 +74,13 @@ def pack_corpus(
             "--licence",
             "--license",
             metavar="ID",
-            help="Label text without a policy as open under this licence, such as CC0-1.0.",
+            description="Label text without a policy as open under this licence, such as CC0-1.0.",
         ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Name of the corpus; its folder's if left out.")
+        str | None, typer.Option(metavar="TEXT", description="Name of the corpus; its folder's if left out.")
     ] = None,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Also print all that `corpus show` does.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", description="Also print all that `corpus show` does.")] = False,
     json: JsonFlag = False,
 ) -> None:
     """Turn a data folder's text into token shards, which trainers read at full speed.
@@ -162,14 +170,14 @@ def _found_command(corpus: Path, tokenizer: Path | None, chat_template: Path | N
     return " ".join(words)
 
 
-def _obstacles_to_sharing(source: "TextSource") -> list[str]:
+def _obstacles_to_sharing(source: TextSource) -> list[str]:
     """Return the reasons why a run could not pass this text on."""
     from peers.data.shards.sharing import sharing_obstacles
 
     return list(sharing_obstacles(source.datasets, source.rules.isolation))
 
 
-def _warn_not_open(source: "TextSource", obstacles: list[str]) -> None:
+def _warn_not_open(source: TextSource, obstacles: list[str]) -> None:
     """Warn that no run can share this text. That is no error, because a member may pack text for its own peers."""
     remedy = f"correct {source.rules.origin}" if source.rules.origin else "give --licence ID"
     print_message(
@@ -194,13 +202,13 @@ def show_corpus(folder: _Folder, json: JsonFlag = False) -> None:
     _print_corpus(folder, read_manifest(folder), as_json=json)
 
 
-def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool) -> None:
+def _print_corpus(folder: Path, corpus: Corpus, *, as_json: bool) -> None:
     """Print what a corpus holds, as the result of a command."""
     text = "\n".join(map(printable, _format_contents(folder, corpus)))
     print_result(_corpus_json(folder, corpus), text, as_json=as_json)
 
 
-def _corpus_json(folder: Path, corpus: "Corpus") -> dict[str, Any]:
+def _corpus_json(folder: Path, corpus: Corpus) -> dict[str, Any]:
     """Return what a corpus holds, as fields for `--json`."""
     sources = [
         {
@@ -229,14 +237,14 @@ def _corpus_json(folder: Path, corpus: "Corpus") -> dict[str, Any]:
     }
 
 
-def _format_headline(folder: Path, corpus: "Corpus") -> str:
+def _format_headline(folder: Path, corpus: Corpus) -> str:
     """Return a corpus's size and labels in one line."""
     labels = " and ".join(dict.fromkeys(source.label.value for source in corpus.sources))
     size = f"{corpus.tokens:,} tokens in {format_count(corpus.documents, 'document')}"
     return f"corpus {corpus.name} is in {folder}: {size}, labelled {labels}"
 
 
-def _format_contents(folder: Path, corpus: "Corpus") -> list[str]:
+def _format_contents(folder: Path, corpus: Corpus) -> list[str]:
     """Return all that the manifest says about a corpus, as lines for people."""
     document = _corpus_json(folder, corpus)
     targets = document["targets"]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import typer
 from msgspec import structs
@@ -52,7 +52,6 @@ _LABEL_EXPLANATIONS = """\
   controlled  the text stays with your peers
   sovereign   the text stays with your peers, in one country
   private     not even updates leave your peers, unless the policy names a protection"""
-_Answer = TypeVar("_Answer")
 _HUB_ADDRESS = re.compile(r"\s*(hf|https?):/")
 _CARD_LICENCES = {"odc-by": "ODC-By-1.0", "gfdl": "GFDL"}
 """Maps the hub's spellings of further open licences to ours. Wikipedia's card has the second."""
@@ -178,7 +177,7 @@ def _hub_source(address: str, policy_file: Path | None, licence: str | None, fie
     return TextSource(name, text.files(labels), policy, text.accounting, origin)
 
 
-def _label_from_card(text: "HubText", licence: str | None) -> Dataset:
+def _label_from_card(text: HubText, licence: str | None) -> Dataset:
     """Return the labels of a data set of the hub. It is open if `licence` is given, or its card has only open ones."""
     repo = text.dataset.repo
     card_licences = [
@@ -356,7 +355,7 @@ def _describe_labels(dataset: Dataset) -> str:
     return f"labelled as {dataset.label}, licence {dataset.licence}"
 
 
-def _ask(question: str, default: str | None, parse: Callable[[str], _Answer]) -> _Answer:
+def _ask[Answer](question: str, default: str | None, parse: Callable[[str], Answer]) -> Answer:
     """Ask a question until `parse` accepts the answer."""
     while True:
         try:

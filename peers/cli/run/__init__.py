@@ -8,7 +8,7 @@ import typer
 
 from peers.cli.run import ban, expel, finish, members, rekey, restart, set_, sign, trust
 
-app = typer.Typer(help="Steer a run as its founder or a member, from any machine.")
+app = typer.Typer(description="Steer a run as its founder or a member, from any machine.")
 app.command("set")(set_.set_)
 app.command("trust")(trust.trust)
 app.command("ban")(ban.ban)

@@ -29,11 +29,14 @@ BANNING = Purpose(
 def ban(
     invite: InviteArgument = None,
     peers: Annotated[
-        list[str] | None, typer.Argument(metavar="PEER...", help="Names on the page, peer ids, or their last letters.")
+        list[str] | None,
+        typer.Argument(metavar="PEER...", description="Names on the page, peer ids, or their last letters."),
     ] = None,
     identity: KeyOption = None,
-    reason: Annotated[str, typer.Option(help="Why, in a sentence that the banned peers show.")] = NO_REASON,
-    anyway: Annotated[bool, typer.Option("--anyway", help="Also ban a server: a member's auxiliary peer.")] = False,
+    reason: Annotated[str, typer.Option(description="Why, in a sentence that the banned peers show.")] = NO_REASON,
+    anyway: Annotated[
+        bool, typer.Option("--anyway", description="Also ban a server: a member's auxiliary peer.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Shut peers out for good. If they held the quorum, the run is restarted with other voters.

@@ -18,9 +18,9 @@ from swarm.governance.expulsion import find_member
 
 def expel(
     invite: InviteArgument = None,
-    name: Annotated[str | None, typer.Argument(metavar="NAME", help="The member's name.")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="NAME", description="The member's name.")] = None,
     identity: KeyOption = None,
-    reason: Annotated[str, typer.Option(help="Why, in a sentence that all members see.")] = NO_REASON,
+    reason: Annotated[str, typer.Option(description="Why, in a sentence that all members see.")] = NO_REASON,
     as_json: JsonFlag = False,
 ) -> None:
     """Propose to expel a member with all its peers. The others agree with `tapestry run sign`.

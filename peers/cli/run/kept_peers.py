@@ -48,11 +48,11 @@ def peer_beside(key_file: Path) -> PeerId | None:
         return None
     try:
         return passports.read(state / PASSPORT_NAME).payload.peer_id
-    except (UsageError, PassportError):
+    except UsageError, PassportError:
         return None
 
 
-def choose_peers(steering: "Steering", history: KeyHistory, signer: PeerId, choice: PeerChoice) -> dict[PeerId, bool]:
+def choose_peers(steering: Steering, history: KeyHistory, signer: PeerId, choice: PeerChoice) -> dict[PeerId, bool]:
     """Return for each known peer of a member whether it stays.
 
     Args:

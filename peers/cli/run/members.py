@@ -25,7 +25,7 @@ from swarm.identity.peer_id import PeerId
 def invite(
     invite: InviteArgument = None,
     member: Annotated[
-        str | None, typer.Argument(metavar="NAME=COUNTRY", help="The new member, and where its text is.")
+        str | None, typer.Argument(metavar="NAME=COUNTRY", description="The new member, and where its text is.")
     ] = None,
     identity: KeyOption = None,
     as_json: JsonFlag = False,

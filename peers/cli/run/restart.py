@@ -37,7 +37,7 @@ def recover(
     invite: InviteArgument = None,
     identity: KeyOption = None,
     anyway: Annotated[
-        bool, typer.Option("--anyway", help="Also replace voters that answer, and commit nothing.")
+        bool, typer.Option("--anyway", description="Also replace voters that answer, and commit nothing.")
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -81,14 +81,18 @@ def rollback(
     identity: KeyOption = None,
     round_number: Annotated[
         int | None,
-        typer.Option("--round", metavar="N", min=0, max=MAX_RESTART_ROUND, help="Go back to the state after round N."),
+        typer.Option(
+            "--round", metavar="N", ge=0, le=MAX_RESTART_ROUND, description="Go back to the state after round N."
+        ),
     ] = None,
     before: Annotated[
         int | None,
-        typer.Option(metavar="N", min=1, max=MAX_RESTART_ROUND, help="Go back to the newest state before round N."),
+        typer.Option(
+            metavar="N", ge=1, le=MAX_RESTART_ROUND, description="Go back to the newest state before round N."
+        ),
     ] = None,
     keep_rate: Annotated[
-        bool, typer.Option("--keep-rate", help="Keep a learning rate that was raised after that round.")
+        bool, typer.Option("--keep-rate", description="Keep a learning rate that was raised after that round.")
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -109,7 +113,7 @@ def rollback(
     visit_run(invite, identity, check_founder, work).show(as_json=as_json)
 
 
-async def open_rollback(visit: Visit) -> "Rollback":
+async def open_rollback(visit: Visit) -> Rollback:
     """Fetch what a rollback needs to know about the run."""
     from swarm.observer.rollback import Rollback
 
@@ -172,7 +176,7 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
 
 
 async def _undo_raised_rate(
-    visit: Visit, client: "Rollback", restart: restarts.Restart, outcome: Outcome
+    visit: Visit, client: Rollback, restart: restarts.Restart, outcome: Outcome
 ) -> restarts.Restart:
     """Lower a learning rate that was raised after the restart's round, so that the run does not repeat the damage.
 
@@ -214,7 +218,7 @@ async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int | None
     return amendment.amendment.epoch
 
 
-async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
+async def deliver_rollback(client: Rollback, document: bytes) -> Outcome:
     """Deliver a fully signed rollback, wait for the first round after it, and report what was given up."""
     restart = restarts.decode(document).restart
     old_head = client.head
@@ -262,7 +266,7 @@ async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
     return Outcome(fields, lines)
 
 
-def _rate_warnings(client: "Rollback", round_number: int) -> list[str]:
+def _rate_warnings(client: Rollback, round_number: int) -> list[str]:
     """Return a warning if the learning rate is higher than it was in the restored round, or at the run's start."""
     remedy = "`tapestry run set --inner-lr X` lowers it"
     rate = client.peak_lr

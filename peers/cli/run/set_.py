@@ -45,7 +45,7 @@ _MAX_RISE_FACTOR = 10
 class NewCorpus:
     """A corpus on this machine that may be passed on."""
 
-    folder: "CorpusFolder"
+    folder: CorpusFolder
     entry: Corpus
     """Its entry for the charter."""
     share: float | None
@@ -218,65 +218,77 @@ def set_(
     invite: InviteArgument = None,
     identity: KeyOption = None,
     inner_lr: Annotated[
-        float | None, typer.Option(metavar="X", min=0, max=rules.MAX_RATE, help="Peak learning rate.")
+        float | None, typer.Option(metavar="X", ge=0, le=rules.MAX_RATE, description="Peak learning rate.")
     ] = None,
     round_seconds: Annotated[
         float | None,
-        typer.Option(metavar="S", min=rules.MIN_ROUND_S, max=rules.MAX_ROUND_S, help="Minimum time between rounds."),
+        typer.Option(
+            metavar="S", ge=rules.MIN_ROUND_S, le=rules.MAX_ROUND_S, description="Minimum time between rounds."
+        ),
     ] = None,
     corpus: Annotated[
         list[Path] | None,
-        typer.Option(metavar="DIR[=SHARE]", help="More text, packed with the run's tokenizer. Not repeatable."),
+        typer.Option(metavar="DIR[=SHARE]", description="More text, packed with the run's tokenizer. Not repeatable."),
     ] = None,
     replay: Annotated[
         Path | None,
-        typer.Option(metavar="DIR[=SHARE]", help="Add or replace the general text that all peers mix in, at 25%."),
+        typer.Option(
+            metavar="DIR[=SHARE]", description="Add or replace the general text that all peers mix in, at 25%."
+        ),
     ] = None,
     tokens: Annotated[
-        str | None, typer.Option(metavar="N", help="Planned tokens of the whole run, such as 30B.")
+        str | None, typer.Option(metavar="N", description="Planned tokens of the whole run, such as 30B.")
     ] = None,
     round_tokens: Annotated[
         str | None,
-        typer.Option(metavar="N", help="Planned tokens of one round, which counts up to four times as many."),
+        typer.Option(metavar="N", description="Planned tokens of one round, which counts up to four times as many."),
     ] = None,
-    days: Annotated[int | None, typer.Option(metavar="N", min=1, max=36_500, help="Days to add to the run.")] = None,
+    days: Annotated[
+        int | None, typer.Option(metavar="N", ge=1, le=36_500, description="Days to add to the run.")
+    ] = None,
     closed: Annotated[
-        bool | None, typer.Option("--closed/--open", help="Shut all volunteers out, or let them join and vote.")
+        bool | None, typer.Option("--closed/--open", description="Shut all volunteers out, or let them join and vote.")
     ] = None,
     public: Annotated[
-        bool, typer.Option("--public", help="Let volunteers join, but only admitted peers vote and lead.")
+        bool, typer.Option("--public", description="Let volunteers join, but only admitted peers vote and lead.")
     ] = False,
     faults: Annotated[
         int | None,
         typer.Option(
             metavar="F",
-            min=0,
-            max=rules.MAX_FAULTS,
-            help="Dishonest members to tolerate, which takes 3F + 1 votes. Any value, even 0, turns on verified means.",
+            ge=0,
+            le=rules.MAX_FAULTS,
+            description="Dishonest members to tolerate, which takes 3F + 1 votes. "
+            "Any value, even 0, turns on verified means.",
         ),
     ] = None,
     mask_in_groups: Annotated[
         bool,
-        typer.Option("--mask-in-groups", help="Secure sums take one byte, and survive dropouts. Verifies the means."),
+        typer.Option(
+            "--mask-in-groups", description="Secure sums take one byte, and survive dropouts. Verifies the means."
+        ),
     ] = False,
     count_members: Annotated[
         bool,
-        typer.Option("--count-members", help="In secure sums, a member counts once, however many peers it runs."),
+        typer.Option(
+            "--count-members", description="In secure sums, a member counts once, however many peers it runs."
+        ),
     ] = False,
     no_wait: Annotated[
-        bool, typer.Option("--no-wait", help="Trainers continue during secure sums. This cannot be undone.")
+        bool, typer.Option("--no-wait", description="Trainers continue during secure sums. This cannot be undone.")
     ] = False,
     votes: Annotated[
-        bool | None, typer.Option("--votes/--no-votes", help="Members vote on the held-out loss of each new base.")
+        bool | None,
+        typer.Option("--votes/--no-votes", description="Members vote on the held-out loss of each new base."),
     ] = None,
-    page: Annotated[str | None, typer.Option(metavar="URL", help="Address of the run's public page.")] = None,
+    page: Annotated[str | None, typer.Option(metavar="URL", description="Address of the run's public page.")] = None,
     ordered_log: Annotated[
         bool,
-        typer.Option("--ordered-log", help="An earlier run adopts the log of decisions, which needs 0.12."),
+        typer.Option("--ordered-log", description="An earlier run adopts the log of decisions, which needs 0.12."),
     ] = False,
     widen_ranges: Annotated[
         bool,
-        typer.Option("--widen-ranges", help="Secure sums leave room for weights that only one member trains."),
+        typer.Option("--widen-ranges", description="Secure sums leave room for weights that only one member trains."),
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:

@@ -36,9 +36,14 @@ if TYPE_CHECKING:
 def sign(
     invite: InviteArgument = None,
     identity: KeyOption = None,
-    file: Annotated[Path | None, typer.Argument(help="A proposal's file; the run's open proposal if left out.")] = None,
+    file: Annotated[
+        Path | None, typer.Argument(description="A proposal's file; the run's open proposal if left out.")
+    ] = None,
     name: Annotated[
-        str, typer.Option("--proposal", metavar="ID", help="Sign the open proposal with this id, as screens show it.")
+        str,
+        typer.Option(
+            "--proposal", metavar="ID", description="Sign the open proposal with this id, as screens show it."
+        ),
     ] = "",
     yes: YesFlag = False,
     as_json: JsonFlag = False,
@@ -83,7 +88,7 @@ def _is_proposal_file(argument: str) -> bool:
     return invite is None and (argument.endswith((".json", ".jsonl")) or Path(argument).exists())
 
 
-def _check_signer(run: "Run", key: PeerId) -> None:
+def _check_signer(run: Run, key: PeerId) -> None:
     if key in run.rules.founder_keys:
         check_founder(run, key)
     else:

@@ -55,11 +55,14 @@ def trust(
     invite: InviteArgument = None,
     name: Annotated[
         str | None,
-        typer.Argument(metavar="NAME", help="Its name on the page, its peer id, or the id's last eight letters."),
+        typer.Argument(
+            metavar="NAME", description="Its name on the page, its peer id, or the id's last eight letters."
+        ),
     ] = None,
     identity: KeyOption = None,
     jurisdiction: Annotated[
-        str | None, typer.Option(metavar="COUNTRY", help="The country that it states, if it has not taken part yet.")
+        str | None,
+        typer.Option(metavar="COUNTRY", description="The country that it states, if it has not taken part yet."),
     ] = None,
     yes: YesFlag = False,
     as_json: JsonFlag = False,

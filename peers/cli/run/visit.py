@@ -11,7 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -39,9 +39,8 @@ if TYPE_CHECKING:
 
 _FILE_NAME_HEX_DIGITS = 8
 _MAX_MEMBER_BOARDS = 3
-T = TypeVar("T")
 
-YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before signing.")]
+YesFlag = Annotated[bool, typer.Option("--yes", "-y", description="Do not ask before signing.")]
 
 
 @dataclass
@@ -63,7 +62,7 @@ class Outcome:
         self.add(*lines, **fields)
         self.details.update(lines)
 
-    def without_details(self) -> "Outcome":
+    def without_details(self) -> Outcome:
         """Return the outcome with only the lines that everybody needs, and all its fields."""
         return Outcome(self.fields, [line for line in self.lines if line not in self.details])
 
@@ -87,7 +86,7 @@ class AwaitsSignatures(Outcome):
 class Visit:
     """A command's connection to the run, and its key."""
 
-    entrance: "Entrance"
+    entrance: Entrance
     """The connection. Its `seeds` are the invite's nodes, and `announcements` has the online peers."""
     key: Identity
     """The key of `--identity`."""
@@ -118,7 +117,7 @@ class Visit:
         return sorted(peer for peer in auxiliary if self.entrance.member_of(peer) != OPEN_MEMBER)
 
 
-def visit_run(invite: str, identity: Path, check_key: CheckKey, work: Callable[[Visit], Awaitable[T]]) -> T:
+def visit_run[T](invite: str, identity: Path, check_key: CheckKey, work: Callable[[Visit], Awaitable[T]]) -> T:
     """Connect to the run of the invite, and return the result of `work`.
 
     `check_key` is called first, and raises if the key in `identity` may not do this work.
@@ -134,7 +133,7 @@ def visit_run(invite: str, identity: Path, check_key: CheckKey, work: Callable[[
 
     with interrupt_on_signals(), ProgressReporter() as progress, fresh_identity() as visitor_key_file:
 
-        def issue_passport(run: "Run") -> SignedPassport:
+        def issue_passport(run: Run) -> SignedPassport:
             check_key(run, key.peer_id)
             visitor = Identity.load(visitor_key_file)
             history = run.rules.history_with(key.peer_id)
@@ -156,7 +155,7 @@ def should_ask(*, yes: bool) -> bool:
     return not yes and sys.stdin is not None and sys.stdin.isatty()
 
 
-def check_member(run: "Run", key: PeerId) -> None:
+def check_member(run: Run, key: PeerId) -> None:
     """Raise a `CharterError` unless this key may sign amendments and revocations."""
     name = run.charter.run.name
     if not run.rules.member_keys:
@@ -166,7 +165,7 @@ def check_member(run: "Run", key: PeerId) -> None:
         raise CharterError(run.rules.why_key_is_unusable(key) or f"{no_member}. {IF_KEY_IS_LOST}")
 
 
-def check_founder(run: "Run", key: PeerId) -> None:
+def check_founder(run: Run, key: PeerId) -> None:
     """Raise a `CharterError` unless this key may sign restarts, and peers will answer its visit."""
     charter = run.charter
     rules = run.rules
@@ -183,7 +182,7 @@ def check_founder(run: "Run", key: PeerId) -> None:
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
 
 
-async def fetch_board(visit: Visit, rules: Rules, next_term: int = 0) -> "Board":
+async def fetch_board(visit: Visit, rules: Rules, next_term: int = 0) -> Board:
     """Return the run's open proposals and invitations. `next_term` is the number that the next restart must have."""
     from swarm.governance.board import Board
 

@@ -38,24 +38,25 @@ Limits on traffic are left out, because they would not hold for the server.
 
 def start(
     final_model: FinalModel,
-    text: Annotated[Path, typer.Argument(metavar="TEXT", help="A folder of text that anybody may have.")],
+    text: Annotated[Path, typer.Argument(metavar="TEXT", description="A folder of text that anybody may have.")],
     adopt: Annotated[
         Path | None,
         typer.Option(
-            metavar="MODEL", help="A Hugging Face id or a model folder; one that suits this machine if left out."
+            metavar="MODEL", description="A Hugging Face id or a model folder; one that suits this machine if left out."
         ),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="A transformers config, to train a new model from scratch.")
+        Path | None,
+        typer.Option(metavar="FILE", description="A transformers config, to train a new model from scratch."),
     ] = None,
     licence: Annotated[
         str | None,
-        typer.Option("--licence", "--license", metavar="ID", help="The text's licence, such as CC0-1.0."),
+        typer.Option("--licence", "--license", metavar="ID", description="The text's licence, such as CC0-1.0."),
     ] = None,
-    out: Annotated[Path, typer.Option(metavar="DIR", help="The run's folder, which also gets the model.")] = Path(
-        "run"
-    ),
-    yes: Annotated[bool, typer.Option("--yes", help="Publish the text without asking.")] = False,
+    out: Annotated[
+        Path, typer.Option(metavar="DIR", description="The run's folder, which also gets the model.")
+    ] = Path("run"),
+    yes: Annotated[bool, typer.Option("--yes", description="Publish the text without asking.")] = False,
     policy: Annotated[
         Path | None, option("Data", "FILE", "Policy file that labels the text, instead of the folder's.")
     ] = None,
@@ -64,15 +65,15 @@ def start(
         str | None, _plan("N", "Tokens of all peers together, such as 20M; a few epochs of the text if left out.")
     ] = None,
     peers: Annotated[
-        int, _plan("N", "Machines that will train at once, this one included.", min=1, max=expected_swarm.MAX_PEERS)
+        int, _plan("N", "Machines that will train at once, this one included.", ge=1, le=expected_swarm.MAX_PEERS)
     ] = 2,
     tflops: Annotated[
         float | None,
         _plan(
             "X",
             "Their mean TFLOP/s; this machine's is measured if left out.",
-            min=expected_swarm.MIN_TFLOPS,
-            max=expected_swarm.MAX_TFLOPS,
+            ge=expected_swarm.MIN_TFLOPS,
+            le=expected_swarm.MAX_TFLOPS,
         ),
     ] = None,
     listen: Annotated[str, _network("MULTIADDR", "Where the server listens.")] = BOOTSTRAP_ADDRESS,
@@ -115,7 +116,7 @@ def start(
                 address.check_free()
                 preparation.prepare_run(out, request, port=address.port, is_confirmed=yes)
             hosting.host_run(out, address, peer, final_model)
-    except (KeyboardInterrupt, typer.Abort):  # A question turns the first into the second.
+    except KeyboardInterrupt, typer.Abort:  # A question turns the first into the second.
         raise StateError("interrupted, and nothing is lost: the same command continues") from None
 
 

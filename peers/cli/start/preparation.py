@@ -70,7 +70,7 @@ class _Settings(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int
 
     @classmethod
-    def of(cls, request: RunRequest) -> "_Settings":
+    def of(cls, request: RunRequest) -> _Settings:
         return cls(
             text=request.text.resolve().name,
             adopt="" if request.adopt is None else request.adopt.name,

@@ -111,7 +111,7 @@ class ModelCheck:
         tools = (_marked_tool(markers),) if has_tools else ()
         try:
             text = self.template.text_of(Conversation(turns, answers, form, tools))
-        except (RefusedError, ModelError):
+        except RefusedError, ModelError:
             return []  # encoding the conversation reports this
 
         surviving = set(_MARKER.findall(text))

@@ -61,7 +61,7 @@ class ConversationTally:
             self._counts_by_file[cause][file] += 1
             self._first_location.setdefault(cause, where)
 
-    def update(self, later: "ConversationTally") -> None:
+    def update(self, later: ConversationTally) -> None:
         """Add the counts of a tally that covers later rows."""
         self.counts.update(later.counts)
         self._first_location = later._first_location | self._first_location

@@ -42,7 +42,7 @@ def parse_structure(value: object, where: str) -> Any:
         except ValueError:
             with warnings.catch_warnings(action="ignore"):  # a warning about an escape would show private text
                 return sanitize(_parse_printed(value.rstrip(), where), where, value)
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         return value
     except RecursionError:
         raise DataError(f"{where}: {TOO_DEEP}") from None
@@ -156,5 +156,5 @@ def json_types(cells: list[Any]) -> set[type]:
     """
     try:
         return {type(json.loads(cell)) for cell in cells if cell}
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return set()

@@ -132,7 +132,7 @@ def _convert_column(column: Any, is_needed: bool, where: str) -> Iterator[Any]:
     if not is_needed:
         try:
             return iter(column.to_pylist())
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return iter([True] * len(column))
 
     if len(column) == 1 and not hasattr(column, "dictionary") and column.nbytes > MAX_CHARACTERS:

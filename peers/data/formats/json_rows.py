@@ -35,7 +35,7 @@ def json_lines(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
         where = f"{name}, line {number}"
         try:
             row = sanitize(fast_decoder.decode(line), where)
-        except (msgspec.DecodeError, RecursionError):  # Python's own parser accepts more, and explains its errors
+        except msgspec.DecodeError, RecursionError:  # Python's own parser accepts more, and explains its errors
             row = _parse_line(line, where)
         yield where, row
 
@@ -65,12 +65,12 @@ def json_values(
         raise DataError(f"{stream.where}: something stands behind the end of the array")
 
 
-def _array_rows(stream: "_JsonStream") -> Iterator[tuple[str, Row]]:
+def _array_rows(stream: _JsonStream) -> Iterator[tuple[str, Row]]:
     for where in stream.items("]"):
         yield where, _require_object(stream.read_value(), where)
 
 
-def _wrapped_rows(stream: "_JsonStream", rows_key: str, count_remarks: _CountRemarks) -> Iterator[tuple[str, Row]]:
+def _wrapped_rows(stream: _JsonStream, rows_key: str, count_remarks: _CountRemarks) -> Iterator[tuple[str, Row]]:
     """Yield the rows in the field `rows_key` of an object, and report its other fields as unread."""
     for where in stream.items("}"):
         key = stream.read_value()
@@ -87,7 +87,7 @@ def _wrapped_rows(stream: "_JsonStream", rows_key: str, count_remarks: _CountRem
             count_remarks(unread_field_remarks({key: item}))
 
 
-def _consecutive_rows(stream: "_JsonStream") -> Iterator[tuple[str, Row]]:
+def _consecutive_rows(stream: _JsonStream) -> Iterator[tuple[str, Row]]:
     """Yield each top-level object as a row, unless it is a whole table written by pandas."""
     while stream.peek():
         where = stream.where
@@ -188,7 +188,7 @@ class _JsonStream:
                 return None  # the object is itself a row
             try:
                 _, offset = self._decoder.raw_decode(text, value_start)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 offset = len(text)  # the value probably continues beyond the buffer
             if _ARRAY_OF_OBJECTS.match(text, value_start) and "\\" not in key:
                 array_sizes[key] = offset - value_start

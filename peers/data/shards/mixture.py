@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping
 from functools import cache, partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +21,6 @@ from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
 from swarm.node.training.link import TrainerEnd
 
-T = TypeVar("T")
 _BATCHES_BETWEEN_POLLS = 8
 _MAX_STARTS = 2**15
 
@@ -117,7 +115,7 @@ class Mixture:
             yield from islice(schedule, _BATCHES_BETWEEN_POLLS * self._batch_size)
 
 
-def by_shares(shares: Mapping[T, float]) -> Iterator[T]:
+def by_shares[T](shares: Mapping[T, float]) -> Iterator[T]:
     """Yield the keys in smooth weighted round-robin. Unlike random draws, this meets the shares within a few turns."""
     credits = dict.fromkeys(shares, 0.0)
     total = sum(shares.values())

@@ -313,5 +313,5 @@ def _has_dataset(corpus: Corpus, dataset: str) -> bool:
 def _read_corpus(folder: Path) -> Corpus | None:
     try:
         return read_manifest(folder)
-    except (DataError, UsageError):
+    except DataError, UsageError:
         return None

@@ -48,7 +48,7 @@ class TextFile:
     """A function that reads the file from its beginning, like `parts_of`."""
 
     @classmethod
-    def on_disk(cls, file: DataFile) -> "TextFile":
+    def on_disk(cls, file: DataFile) -> TextFile:
         """Describe a file on this machine. Raises DataError if it is gone."""
         with read_errors(file.name):
             status = os.stat(file.path)  # noqa: PTH116

@@ -107,7 +107,7 @@ def read_pins(folder: Path) -> Pins:
     try:
         data = read_file(path)
         return NO_PINS if data is None else msgspec.json.decode(data, type=Pins)
-    except (StateError, msgspec.DecodeError, UnicodeDecodeError):
+    except StateError, msgspec.DecodeError, UnicodeDecodeError:
         raise DataError(f"{path} cannot be read: start the peer again, which then packs its text anew") from None
 
 

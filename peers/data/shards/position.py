@@ -31,7 +31,7 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
     unscored: int = 0
     """The held-out documents that have a duplicate. They are counted only at the end, so adding ignores them."""
 
-    def __add__(self, other: "PackTally") -> "PackTally":
+    def __add__(self, other: PackTally) -> PackTally:
         return PackTally(
             text_bytes=self.text_bytes + other.text_bytes,
             lost_bytes=self.lost_bytes + other.lost_bytes,

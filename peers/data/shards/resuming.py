@@ -36,7 +36,7 @@ class CorpusPosition:
         """Return the stored number of sequences, or 0 if it was stored for another text, seed or sequence length."""
         try:
             stored = msgspec.json.decode(read_file(self._path) or b"{}", type=_StoredPosition)
-        except (StateError, msgspec.DecodeError):
+        except StateError, msgspec.DecodeError:
             return 0
         has_same_settings = replace(stored, sequences=0) == self._start
         return stored.sequences if has_same_settings else 0

@@ -70,7 +70,7 @@ def load(cache: Path, source: str, version: str) -> Corpus | None:
     try:
         index = msgspec.json.decode((folder / _INDEX_FILE).read_bytes(), type=_Index)
         is_intact = all(_hash_file(folder / name) == digest for name, digest in index.sha256.items())
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None
     if not is_intact:
         return None

@@ -43,12 +43,12 @@ class Surroundings(NamedTuple):
     omission: Remark | None = None
     """If all text here is left out, the remark that says why."""
 
-    def shaded(self, colour: Colour | None) -> "Surroundings":
+    def shaded(self, colour: Colour | None) -> Surroundings:
         if colour is None or colour.alpha == 0:
             return self
         return self._replace(backgrounds=tuple(colour.over(background) for background in self.backgrounds))
 
-    def omitting(self, remark: Remark) -> "Surroundings":
+    def omitting(self, remark: Remark) -> Surroundings:
         return self._replace(omission=self.omission or remark)
 
 

@@ -52,7 +52,7 @@ class Element:
 
     __slots__ = ("_parser", "attributes", "children", "is_closed", "is_skipped", "name", "texts")
 
-    def __init__(self, name: str, attributes: dict[str, str], parser: "_Parser") -> None:
+    def __init__(self, name: str, attributes: dict[str, str], parser: _Parser) -> None:
         self.name = name
         self.attributes = attributes
         self.children: list[Element] = []
@@ -62,7 +62,7 @@ class Element:
         """Whether the reader has moved on, so that further content is dropped as it is parsed."""
         self._parser = parser
 
-    def stream(self) -> Iterator["Element"]:
+    def stream(self) -> Iterator[Element]:
         """Yield each child once. What the caller has not read or loaded of a child is skipped."""
         while self.children or not self.is_closed:
             if not self.children:
@@ -74,7 +74,7 @@ class Element:
                 if not child.is_closed:
                     self._parser.skip(child)
 
-    def load(self) -> "Element":
+    def load(self) -> Element:
         """Parse the rest of this element and return it. The methods below need a loaded element."""
         first_count = self._parser.element_count
         while not self.is_closed:
@@ -88,14 +88,14 @@ class Element:
     def text(self) -> str:
         return "".join(self.texts)
 
-    def find(self, *path: str) -> "Element | None":
+    def find(self, *path: str) -> Element | None:
         """Return the first element that this path of children's names leads to."""
         for child in self.children:
             if child.name == path[0]:
                 return child.find(*path[1:]) if path[1:] else child
         return None
 
-    def find_all(self, name: str) -> list["Element"]:
+    def find_all(self, name: str) -> list[Element]:
         return [child for child in self.children if child.name == name]
 
     def attributes_of(self, *path: str) -> Mapping[str, str]:

@@ -3,7 +3,7 @@
 A property that is None is not set, so it is inherited from a style.
 """
 
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from peers.documents.colours import Colour
 from peers.documents.docx.elements import Element, integer, is_on, points
@@ -62,10 +62,7 @@ class ParagraphProperties(NamedTuple):
     is_drop_cap: bool | None = None
 
 
-_Properties = TypeVar("_Properties", RunProperties, ParagraphProperties)
-
-
-def merged(base: _Properties, *overrides: _Properties) -> _Properties:
+def merged[Properties: (RunProperties, ParagraphProperties)](base: Properties, *overrides: Properties) -> Properties:
     """Return the properties that result when each set overrides those before it."""
     values = list(base)
     for override in overrides:

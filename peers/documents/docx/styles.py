@@ -29,7 +29,7 @@ class Formatting(NamedTuple):
     paragraph: ParagraphProperties = ParagraphProperties()
     cell_shading: Colour | None = None
 
-    def overridden_by(self, other: "Formatting") -> "Formatting":
+    def overridden_by(self, other: Formatting) -> Formatting:
         return Formatting(
             merged(self.run, other.run),
             merged(self.paragraph, other.paragraph),
@@ -43,7 +43,7 @@ class Style(NamedTuple):
     rows_per_band: int | None = None
     columns_per_band: int | None = None
 
-    def overridden_by(self, other: "Style") -> "Style":
+    def overridden_by(self, other: Style) -> Style:
         regions = dict(self.regions)
         for name, formatting in other.regions.items():
             regions[name] = regions.get(name, Formatting()).overridden_by(formatting)

@@ -10,7 +10,7 @@ class Element:
 
     __slots__ = ("attributes", "holds_data", "name", "node", "parent")
 
-    def __init__(self, node: LexborNode, parent: "Element | None") -> None:
+    def __init__(self, node: LexborNode, parent: Element | None) -> None:
         self.node = node
         self.parent = parent
         self.name = (node.tag or "").lower()
@@ -18,5 +18,5 @@ class Element:
         self.holds_data: bool | None = None
         """Whether a table holds data rather than serving the layout, once that has been decided."""
 
-    def iter_children(self) -> "Iterator[Element]":
+    def iter_children(self) -> Iterator[Element]:
         return (Element(node, self) for node in self.node.iter() if node.is_element_node)

@@ -192,7 +192,7 @@ def _are_joined(before: str, after: str) -> bool:
     # Quotation marks and dashes have no width of their own, and take that of their neighbour.
     is_unspaced = [_is_unspaced(character) for character in (before, after)]
     is_punctuation = [unicodedata.category(character).startswith("P") for character in (before, after)]
-    return any(is_unspaced) and all(map(max, is_unspaced, is_punctuation))
+    return any(is_unspaced) and all(map(max, is_unspaced, is_punctuation, strict=False))
 
 
 def _is_unspaced(character: str) -> bool:

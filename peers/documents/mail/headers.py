@@ -53,7 +53,7 @@ class Headers:
         """Return the values of all headers of this name, with one character for each byte."""
         return [value.decode("latin-1") for value in self.values.get(name, [])]
 
-    def add(self, other: "Headers") -> None:
+    def add(self, other: Headers) -> None:
         """Append further headers."""
         self.broken_lines += other.broken_lines
         for name, values in other.values.items():

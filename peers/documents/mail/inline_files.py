@@ -32,8 +32,7 @@ class _Kind(NamedTuple):
 
 
 def _define(first_line: bytes, data_line: bytes, last_line: bytes | None = None) -> _Kind:
-    # On Python 3.11.2, a possessive group keeps what its last, failed repetition has read. `|(?!)` gives that back.
-    data_lines = re.compile(rb"(?:%s(?:%s)%s|(?!))*+" % (_LINE_START, data_line, _LINE_END))
+    data_lines = re.compile(rb"(?:%s(?:%s)%s)*+" % (_LINE_START, data_line, _LINE_END))
     if last_line is None:
         return _Kind(first_line, data_lines, None)
     return _Kind(first_line, data_lines, re.compile(rb"%s(?:%s)%s" % (_LINE_START, last_line, _LINE_END)))
@@ -72,7 +71,7 @@ _FIRST_LINE = re.compile(rb"%s(?:%s)[^\n]*+" % (_LINE_START, _FIRST_LINES))
 
 _SIGNED_TEXT_MARK = b"-----BEGIN PGP SIGNED MESSAGE-----"
 _SIGNED_TEXT_HEADERS = re.compile(
-    rb"%s(?:- )?%s\r?(?:%s%s|(?!))*+" % (_LINE_START, _SIGNED_TEXT_MARK, _LINE_START, _ARMOR_HEADER)
+    rb"%s(?:- )?%s\r?(?:%s%s)*+" % (_LINE_START, _SIGNED_TEXT_MARK, _LINE_START, _ARMOR_HEADER)
 )
 _DASH_ESCAPE = re.compile(rb"\n- (?=-|From )")
 

@@ -39,7 +39,7 @@ def call_each(function: Any, *arguments: Any) -> list[int]:
     """Return the results of one call for each item of the lists or ranges. Other arguments are the same in each."""
     columns = [each if isinstance(each, list | range) else itertools.repeat(each) for each in arguments]
     if not hasattr(arguments[0], "contents"):
-        return list(map(untyped(function), *columns))
+        return list(map(untyped(function), *columns, strict=False))
     # The calls for a page's items take only indices and references. These need no conversion, which halves the time.
     unchecked = _bind(function)
     unchecked.argtypes = None

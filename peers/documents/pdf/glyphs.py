@@ -94,7 +94,7 @@ def gather_glyphs(characters: Characters, objects: PageObjects, is_free_T: Mask,
     starts = np.where(is_before_origin, start_N[firsts], starts)
     places = (directions, starts, np.maximum(starts, ends), baselines, characters.sizes_T[owners])
     columns = (*places, characters.follows_gap_N[firsts], is_artifact_T[owners], owners)
-    return list(map(Cluster, texts, *(column.tolist() for column in columns)))
+    return list(map(Cluster, texts, *(column.tolist() for column in columns), strict=True))
 
 
 def _join_plain_text(

@@ -52,7 +52,7 @@ class Row:
         """The text in the order of painting."""
         return "".join([cluster.text for cluster in self.clusters])
 
-    def is_level_with(self, other: "Row | Cluster") -> bool:
+    def is_level_with(self, other: Row | Cluster) -> bool:
         """Return whether both are on one line, where the smaller may be a superscript or a subscript."""
         large, small = (self, other) if self.size >= other.size else (other, self)
         if self.direction != other.direction:
@@ -62,11 +62,11 @@ class Row:
             return abs(offset) < _MAX_DROP_EM * small.size
         return -_MAX_DROP_EM * large.size < offset < _MAX_RAISE_EM * large.size
 
-    def gap_to(self, other: "Row | Cluster") -> float:
+    def gap_to(self, other: Row | Cluster) -> float:
         """Return the distance along the line in ems, which is negative if they overlap."""
         return max(other.start - self.end, self.start - other.end) / max(self.size, other.size)
 
-    def extend(self, clusters: list[Cluster], extent: "Row | Cluster") -> None:
+    def extend(self, clusters: list[Cluster], extent: Row | Cluster) -> None:
         is_blank = extent.is_blank if isinstance(extent, Row) else extent.text.isspace()
         is_larger = extent.size > 1.1 * self.size and 4 * len(extent.text) >= len(self.text)
         if self.is_blank or (is_larger and not is_blank):

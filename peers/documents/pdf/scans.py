@@ -35,7 +35,7 @@ _MAX_NAME_BYTES = 32
 
 def is_pictured(page: pdfium.PdfPage, objects: PageObjects) -> bool:
     """Return whether pictures fill much of a page."""
-    page_box = np.array([page.get_bbox()])
+    page_box = np.array([page.get_bbox()], dtype=np.float64)
     pictured_area = areas(cropped(objects.bounds_NE[objects.pictures], page_box)).sum()
     return bool(pictured_area > _MIN_SCAN_SHARE * areas(page_box)[0])
 
@@ -44,7 +44,7 @@ def lacks_ocr(page: pdfium.PdfPage, objects: PageObjects, seen_count: int) -> bo
     """Return whether a page is a scan with no more text than a stamp."""
     if seen_count > _MAX_STAMP_GLYPHS or not is_pictured(page, objects):
         return False
-    renderer = Renderer(page, objects, np.array([page.get_bbox()]), pixels_per_point=0.25)
+    renderer = Renderer(page, objects, np.array([page.get_bbox()], dtype=np.float64), pixels_per_point=0.25)
     return measure_paper(renderer.render(objects.pictures))[1]
 
 
@@ -87,7 +87,8 @@ def find_printed(renderer: Renderer, image: Image, characters: Characters, glyph
 
     # OCR knows where a word is, but not where each of its letters is. In a script without spaces, a pair is a word.
     text = decode(characters.codes_N[glyphs_G])
-    starts_word_G = np.where([*map(is_unspaced, text)], glyphs_G % 2 == 0, characters.follows_gap_N[glyphs_G])
+    is_unspaced_G = [is_unspaced(character) for character in text]
+    starts_word_G = np.where(is_unspaced_G, glyphs_G % 2 == 0, characters.follows_gap_N[glyphs_G]).astype(bool)
     is_apart = np.diff(glyphs_G, prepend=-2, append=glyphs_G[-1] + 2) > 1
     words_G = np.cumsum(is_apart[:-1] | (starts_word_G & ~is_apart[1:]))
     is_covered = 3 * np.bincount(words_G, is_dark_G | (is_flat_G & ~is_paper_G)) >= np.bincount(words_G)

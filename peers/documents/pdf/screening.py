@@ -56,7 +56,7 @@ class Screening:
         self._is_spaces_T[characters.owners_N[self._inked]] = False
         colours_TK = read_each(pdfium_c.FPDFPageObj_GetFillColor, np.uint32, objects.text_addresses_T)
         self._colours_TK = colours_TK.astype(np.int16)
-        page_box = np.array([page.get_bbox()])
+        page_box = np.array([page.get_bbox()], dtype=np.float64)
 
         is_translucent_T, self.is_clipped_T = _find_translucent_and_clipped(objects, self._cores_TE)
         self.is_clipped_T |= ~are_inside(self._cores_TE, page_box)

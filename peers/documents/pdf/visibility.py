@@ -62,7 +62,7 @@ class Examination:
     def _examine(self, glyphs_G: Integers, plain_count: int) -> Mask:
         objects, characters = self.objects, self.characters
         owners_G, inks_GE = characters.owners_N[glyphs_G], characters.read_inks(glyphs_G)
-        page_box = np.array([self.page.get_bbox()])
+        page_box = np.array([self.page.get_bbox()], dtype=np.float64)
         fills_page = is_pictured(self.page, objects)  # A scan is judged as a whole.
         areas = page_box if fills_page else objects.bounds_NE[objects.texts_T[np.unique(owners_G)]]
         renderer = Renderer(self.page, objects, areas, _PIXELS_PER_POINT)
@@ -73,7 +73,8 @@ class Examination:
         if len(unseen):
             unseen = glyphs_G[unseen[~are_centred_in(inks_GE[unseen], find_patches(objects))]]
             image = renderer.render(np.intersect1d(nearby, objects.drawings))
-            is_seen_G |= np.isin(glyphs_G, self._find_ocr_layer(renderer, image, unseen, plain_count + is_seen_G.sum()))
+            seen_count = plain_count + int(is_seen_G.sum())
+            is_seen_G |= np.isin(glyphs_G, self._find_ocr_layer(renderer, image, unseen, seen_count))
         is_seen_G &= are_centred_in(inks_GE, page_box) & ~are_centred_in(inks_GE, np.array(self.annotations.covers))
         if are_centred_in(inks_GE[is_seen_G], np.array(self.annotations.possible_covers)).any():
             self.remarks.add(MAYBE_HIDDEN)
@@ -118,7 +119,7 @@ class Examination:
         is_seen_G &= ~is_blotted[owners_G]
 
         is_obscured = ((lost_G >= _OBSCURED_SHARE) & (sizes_G < _MIN_WATERMARK_PT))[is_seen_G & is_letter_G]
-        most_obscured = np.convolve(np.append(is_obscured, 0), np.ones(2 * _MIN_OBSCURED_LETTERS - 1)).max()
+        most_obscured = np.convolve(np.append(is_obscured, [False]), np.ones(2 * _MIN_OBSCURED_LETTERS - 1)).max()
         fonts = [characters.fonts[font] for font in np.unique(characters.fonts_T[owners_G[is_seen_G]])]
         if most_obscured >= _MIN_OBSCURED_LETTERS or any(font.alike_letters >= _MIN_ALIKE_LETTERS for font in fonts):
             self.remarks.add(OBSCURED)

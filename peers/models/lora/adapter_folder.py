@@ -86,7 +86,7 @@ def read_adapter(folder: Path, model: Model) -> np.ndarray | None:
     run_config, run_factors = _to_peft_format(model, base_N)
     try:
         stored = load_file(folder / ADAPTER_NAME)
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return None
 
     if _effective_settings(_read_config(folder)) != _effective_settings(run_config):
@@ -126,7 +126,7 @@ def _effective_settings(config: dict[str, Any]) -> dict[str, Any]:
 def _read_config(folder: Path) -> dict[str, Any]:
     try:
         return dict(json.loads((folder / ADAPTER_CONFIG_NAME).read_bytes()))
-    except (OSError, ValueError, TypeError, RecursionError):
+    except OSError, ValueError, TypeError, RecursionError:
         return {}
 
 

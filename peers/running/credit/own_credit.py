@@ -51,7 +51,7 @@ def read_own_credit(state: Path) -> OwnCredit | None:
         run = Run(files.read(state / CHARTER_NAME).charter)
         peer = newest_head(state / LEDGER_NAME).author
         return count_credit(run, state, peer)
-    except (TapestryError, ProtocolError, OSError):
+    except TapestryError, ProtocolError, OSError:
         return None
 
 

@@ -61,7 +61,7 @@ class Totals(msgspec.Struct):
         """Return the peers that have credit, beginning with the one that has the most tokens."""
         return sorted(self.credit, key=lambda peer: (-self.credit[peer].tokens, peer))
 
-    def copy(self) -> "Totals":
+    def copy(self) -> Totals:
         """Return a copy that later rounds do not change."""
         return msgspec.structs.replace(self, credit=dict(self.credit))
 
@@ -93,11 +93,11 @@ class Sums(msgspec.Struct):
     rollbacks: list[Rollback] = []
 
     @classmethod
-    def load(cls, path: Path, run_id: str) -> "Sums":
+    def load(cls, path: Path, run_id: str) -> Sums:
         """Load the saved sums, or empty ones if the file is missing, damaged or of another run. Raises StateError."""
         try:
             saved = msgspec.msgpack.decode(read_file(path) or b"", type=cls)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return cls(run_id)
         return saved if saved.run_id == run_id else cls(run_id)
 

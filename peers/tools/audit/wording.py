@@ -178,5 +178,5 @@ def format_time(unix_s: float) -> str:
     """Format a time in UTC. A ledger's owner can write any number there."""
     try:
         return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d %H:%M}"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return "(impossible time)"

@@ -97,7 +97,7 @@ def _is_complete(checkpoint: Path, index: Mapping[str, str] | None) -> bool:
         return index.get(checkpoint.name) == _digest_of(checkpoint)
     try:
         json.loads((checkpoint / _TRAINER_STATE_NAME).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return False
     return True
 

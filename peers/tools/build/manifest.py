@@ -116,7 +116,7 @@ class Rebased(ManifestPart, frozen=True, kw_only=True):
     """The scores of the newer Shared Base (`base`), the model before the rebase (`before`) and this one (`after`)."""
     stages: int | None = None
     """The number of stages that the build had at this rebase. Manifests of earlier versions lack it."""
-    earlier: "Rebased | None" = None
+    earlier: Rebased | None = None
     """The rebase before this one, if any."""
 
 

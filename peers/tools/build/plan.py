@@ -46,7 +46,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The secrets that were drawn according to the settings in `canaries`."""
     started: float = 0.0
 
-    def is_like(self, other: "Plan") -> bool:
+    def is_like(self, other: Plan) -> bool:
         """Return whether the plans differ at most in their random canaries and their start time."""
         return msgspec.structs.replace(self, planted=other.planted, started=other.started) == other
 

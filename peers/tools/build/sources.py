@@ -88,7 +88,7 @@ def policy_digests(build: Path) -> frozenset[str]:
     for number, line in enumerate(log.splitlines(), 1):
         try:
             decision = read_decision(msgspec.json.decode(line, type=_LoggedDecision).decision)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             decision = None
         if decision is None:
             raise StateError(f"{path} is damaged: line {number} is no decision")

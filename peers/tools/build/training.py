@@ -17,7 +17,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
@@ -37,8 +37,6 @@ from peers.tools.build.settings import Settings
 from peers.tools.build.windows import Windows, place_canaries
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DataError
-
-Arguments = TypeVar("Arguments", bound=TrainingArguments)
 
 _LOG_ENTRIES = 50
 """Roughly how often a stage logs its loss."""
@@ -315,7 +313,7 @@ def _trainer_arguments(job: TrainStage, ranks: Ranks) -> dict[str, Any]:
     }
 
 
-def on_one_device(arguments: Arguments) -> Arguments:
+def on_one_device[Arguments: TrainingArguments](arguments: Arguments) -> Arguments:
     """Restrict a trainer's arguments to this process's GPU, and return them.
 
     `transformers` gives a whole batch to each GPU that a process sees. A step would then be larger than the manifest

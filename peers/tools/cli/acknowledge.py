@@ -18,7 +18,7 @@ from swarm.errors import StateError
 
 
 def acknowledge(
-    state: Annotated[Path, typer.Option(help="State folder of the peer that withholds its updates.")],
+    state: Annotated[Path, typer.Option(description="State folder of the peer that withholds its updates.")],
     json: JsonFlag = False,
 ) -> None:
     """Declare that a peer uses none of the data that its member has withdrawn, so that it sends updates again.

@@ -27,16 +27,19 @@ from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.sessions import write_artefacts
 
-app = typer.Typer(help="Check a ledger or evidence without trusting the machine that wrote it.")
+app = typer.Typer(description="Check a ledger or evidence without trusting the machine that wrote it.")
 
 Peer = Annotated[
-    str | None, typer.Option("--peer", help="Whose ledger it is; as its heads or its folder's name say, if left out.")
+    str | None,
+    typer.Option("--peer", description="Whose ledger it is; as its heads or its folder's name say, if left out."),
 ]
 
 
 def canaries(
-    out: Annotated[Path, typer.Option(help="Where to write the canary file; must not exist yet. Keep it at home.")],
-    count: Annotated[int, typer.Option(help="How many secrets to make.")] = 8,
+    out: Annotated[
+        Path, typer.Option(description="Where to write the canary file; must not exist yet. Keep it at home.")
+    ],
+    count: Annotated[int, typer.Option(description="How many secrets to make.")] = 8,
     json: JsonFlag = False,
 ) -> None:
     """Make secrets to plant in training text: put each printed line into the text once, and keep the file."""
@@ -48,11 +51,15 @@ def canaries(
 
 
 def extraction(
-    checkpoint: Annotated[Path, typer.Argument(help="A folder that `transformers` loads, such as STATE/shared-base.")],
-    canaries: Annotated[Path, typer.Option(help="The canary file whose lines were planted.")],
-    references: Annotated[int, typer.Option(min=1, help="Alternatives that each canary is ranked among.")] = REFERENCES,
+    checkpoint: Annotated[
+        Path, typer.Argument(description="A folder that `transformers` loads, such as STATE/shared-base.")
+    ],
+    canaries: Annotated[Path, typer.Option(description="The canary file whose lines were planted.")],
+    references: Annotated[
+        int, typer.Option(ge=1, description="Alternatives that each canary is ranked among.")
+    ] = REFERENCES,
     threshold_bits: Annotated[
-        float, typer.Option(help="The exposure at which a canary counts as extractable.")
+        float, typer.Option(description="The exposure at which a canary counts as extractable.")
     ] = THRESHOLD_BITS,
     json: JsonFlag = False,
 ) -> None:
@@ -81,15 +88,17 @@ def extraction(
 
 @app.command("verify")
 def verify(
-    ledger: Annotated[Path, typer.Argument(help="A ledger.jsonl, a state folder with one, or an export.")],
+    ledger: Annotated[Path, typer.Argument(description="A ledger.jsonl, a state folder with one, or an export.")],
     notary: Annotated[
         list[Path] | None,
-        typer.Option(help="Heads that other peers hold: a file, or a folder such as their state folder. Repeat."),
+        typer.Option(
+            description="Heads that other peers hold: a file, or a folder such as their state folder. Repeat."
+        ),
     ] = None,
     peer: Peer = None,
     html: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Also write the report as one printable page; must not exist yet."),
+        typer.Option(metavar="FILE", description="Also write the report as one printable page; must not exist yet."),
     ] = None,
     json: JsonFlag = False,
 ) -> None:
@@ -138,8 +147,8 @@ def verify(
 
 @app.command("reconcile")
 def reconcile(
-    a: Annotated[Path, typer.Argument(help="One peer's state folder, or its ledger.jsonl.")],
-    b: Annotated[Path, typer.Argument(help="The other peer's.")],
+    a: Annotated[Path, typer.Argument(description="One peer's state folder, or its ledger.jsonl.")],
+    b: Annotated[Path, typer.Argument(description="The other peer's.")],
     json: JsonFlag = False,
 ) -> None:
     """Compare what two peers' ledgers say they sent each other with what the other one countersigned.
@@ -158,15 +167,17 @@ def reconcile(
 
 @app.command("export")
 def export(
-    ledger: Annotated[Path, typer.Argument(help="A ledger.jsonl, or a state folder with one.")],
-    out: Annotated[Path, typer.Option(help="Where to write the export; must not exist yet.")],
-    tier: Annotated[str, typer.Option(help="What to reveal: public, consortium or private.")] = "public",
+    ledger: Annotated[Path, typer.Argument(description="A ledger.jsonl, or a state folder with one.")],
+    out: Annotated[Path, typer.Option(description="Where to write the export; must not exist yet.")],
+    tier: Annotated[str, typer.Option(description="What to reveal: public, consortium or private.")] = "public",
     kind: Annotated[
-        list[str] | None, typer.Option(help="Only entries of this kind, such as update. Repeat for more.")
+        list[str] | None, typer.Option(description="Only entries of this kind, such as update. Repeat for more.")
     ] = None,
     artefacts: Annotated[
         Path | None,
-        typer.Option(help="Also write the log of what this peer trained on to this file, which must not exist yet."),
+        typer.Option(
+            description="Also write the log of what this peer trained on to this file, which must not exist yet."
+        ),
     ] = None,
     json: JsonFlag = False,
 ) -> None:

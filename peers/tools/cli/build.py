@@ -27,20 +27,26 @@ from swarm.text.escaping import shell_word
 if TYPE_CHECKING:
     from peers.tools.build.settings import StageName
 
-app = typer.Typer(help="Fine-tune the Shared Base into your own model (CPT, SFT, DPO); nothing of it leaves.")
+app = typer.Typer(description="Fine-tune the Shared Base into your own model (CPT, SFT, DPO); nothing of it leaves.")
 
-Build = Annotated[Path, typer.Argument(metavar="BUILD", help="The build's folder.")]
-Base = Annotated[Path, typer.Option("--base", help="State folder of a peer; its records prove the Shared Base.")]
-Round = Annotated[int | None, typer.Option("--round", min=0, help="Round to take the base of; the last if left out.")]
-Data = Annotated[list[str], typer.Option("--data", help="A data set's name in the policy file. Repeat for more.")]
+Build = Annotated[Path, typer.Argument(metavar="BUILD", description="The build's folder.")]
+Base = Annotated[Path, typer.Option("--base", description="State folder of a peer; its records prove the Shared Base.")]
+Round = Annotated[
+    int | None, typer.Option("--round", ge=0, description="Round to take the base of; the last if left out.")
+]
+Data = Annotated[
+    list[str], typer.Option("--data", description="A data set's name in the policy file. Repeat for more.")
+]
 _training = partial(typer.Option, rich_help_panel="Training")
 _checks = partial(typer.Option, rich_help_panel="Checks")
 _machine = partial(typer.Option, rich_help_panel="Machine")
-Device = Annotated[Literal["auto", "cpu"], _machine(help="auto: the accelerator, where this machine has one; or cpu.")]
-Devices = Annotated[
-    int | None, _machine(min=1, max=64, help="How many devices train together; all accelerators if left out.")
+Device = Annotated[
+    Literal["auto", "cpu"], _machine(description="auto: the accelerator, where this machine has one; or cpu.")
 ]
-Sandbox = Annotated[str | None, _machine(metavar="LEVEL", help=SANDBOX_HELP)]
+Devices = Annotated[
+    int | None, _machine(ge=1, le=64, description="How many devices train together; all accelerators if left out.")
+]
+Sandbox = Annotated[str | None, _machine(metavar="LEVEL", description=SANDBOX_HELP)]
 _OPTIONS = {
     key: f"--{key.replace('_', '-')}"
     for key in ("batch_size", "learning_rate", "sequence_length", "retention_factor", "max_exposure_bits")
@@ -53,27 +59,34 @@ def auto(
     build: Build,
     base: Base,
     alone: Annotated[
-        bool, typer.Option("--alone", help="Also train the starting model alone for as many own steps, to compare.")
+        bool,
+        typer.Option("--alone", description="Also train the starting model alone for as many own steps, to compare."),
     ] = False,
-    data: Annotated[Path | None, typer.Option(help="Folder of the member's data; the peer's if left out.")] = None,
-    policy: Annotated[Path | None, typer.Option(help="Policy file; that of the data if left out.")] = None,
+    data: Annotated[
+        Path | None, typer.Option(description="Folder of the member's data; the peer's if left out.")
+    ] = None,
+    policy: Annotated[Path | None, typer.Option(description="Policy file; that of the data if left out.")] = None,
     round_number: Round = None,
     jurisdiction: Annotated[
-        str, typer.Option(metavar="COUNTRY", help="Where this machine is; where the peer is if left out.")
+        str, typer.Option(metavar="COUNTRY", description="Where this machine is; where the peer is if left out.")
     ] = "",
     steps: Annotated[
-        int | None, _training(min=2, max=10**6, help="The most steps; if left out, half of yours in the run.")
+        int | None, _training(ge=2, le=10**6, description="The most steps; if left out, half of yours in the run.")
     ] = None,
-    learning_rate: Annotated[float | None, _training(help="Peak learning rate; follows the run's if left out.")] = None,
+    learning_rate: Annotated[
+        float | None, _training(description="Peak learning rate; follows the run's if left out.")
+    ] = None,
     retention_factor: Annotated[
-        float, _checks(help="Refuse a build whose loss in other languages exceeds this multiple of the base's.")
+        float, _checks(description="Refuse a build whose loss in other languages exceeds this multiple of the base's.")
     ] = 1.25,
     initial_weights: Annotated[
-        str | None, _checks(metavar="PATH", help="The run's starting model, if it is not found.")
+        str | None, _checks(metavar="PATH", description="The run's starting model, if it is not found.")
     ] = None,
-    identity: Annotated[Path | None, _checks(help="A member's key, to fetch that model from the run.")] = None,
+    identity: Annotated[Path | None, _checks(description="A member's key, to fetch that model from the run.")] = None,
     device: Device = "auto",
-    memory_gb: Annotated[float | None, _machine(metavar="GB", help="Memory to plan with, as for `join`.")] = None,
+    memory_gb: Annotated[
+        float | None, _machine(metavar="GB", description="Memory to plan with, as for `join`.")
+    ] = None,
     sandbox: Sandbox = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -106,12 +119,14 @@ def auto(
 def new(
     build: Build,
     base: Base,
-    data: Annotated[Path, typer.Option(help="Folder of the member's data, with a policy.toml that labels all of it.")],
-    policy: Annotated[Path | None, typer.Option(help="Policy file; DATA/policy.toml if left out.")] = None,
+    data: Annotated[
+        Path, typer.Option(description="Folder of the member's data, with a policy.toml that labels all of it.")
+    ],
+    policy: Annotated[Path | None, typer.Option(description="Policy file; DATA/policy.toml if left out.")] = None,
     round_number: Round = None,
-    member: Annotated[str, typer.Option(help="Whose build it is.")] = "",
+    member: Annotated[str, typer.Option(description="Whose build it is.")] = "",
     jurisdiction: Annotated[
-        str, typer.Option(metavar="COUNTRY", help="Where this machine is; sovereign and private data need it.")
+        str, typer.Option(metavar="COUNTRY", description="Where this machine is; sovereign and private data need it.")
     ] = "",
     as_json: JsonFlag = False,
 ) -> None:
@@ -140,9 +155,9 @@ def new(
 @app.command("run")
 def run(
     build: Build,
-    recipe: Annotated[Path, typer.Option(help="The stages in order, as TOML (docs/reference/recipe.md).")],
+    recipe: Annotated[Path, typer.Option(description="The stages in order, as TOML (docs/reference/recipe.md).")],
     identity: Annotated[
-        Path | None, typer.Option(help="Key file: sign where the model comes from (`tapestry lineage sign`).")
+        Path | None, typer.Option(description="Key file: sign where the model comes from (`tapestry lineage sign`).")
     ] = None,
     tier: arguments.TierOption = "public",
     device: Device = "auto",
@@ -166,27 +181,28 @@ def run(
     print_result(document, text, as_json=as_json)
 
 
-def _make_stage_command(name: "StageName", summary: str) -> Callable[..., None]:
+def _make_stage_command(name: StageName, summary: str) -> Callable[..., None]:
     """Return the command that runs one stage of this kind, with its settings as options instead of a recipe."""
 
     def command(
         build: Build,
         data: Data,
         method: Annotated[
-            Literal["lora", "full"], _training(help="A LoRA adapter, which can be rebased; or full fine-tuning.")
+            Literal["lora", "full"], _training(description="A LoRA adapter, which can be rebased; or full fine-tuning.")
         ] = "lora",
-        steps: Annotated[int, _training(min=1, help="Optimiser steps.")] = 100,
-        batch_size: Annotated[int, _training(min=1, help="Sequences per step.")] = 8,
-        learning_rate: Annotated[float, _training(help="Peak learning rate.")] = 5e-4,
+        steps: Annotated[int, _training(ge=1, description="Optimiser steps.")] = 100,
+        batch_size: Annotated[int, _training(ge=1, description="Sequences per step.")] = 8,
+        learning_rate: Annotated[float, _training(description="Peak learning rate.")] = 5e-4,
         sequence_length: Annotated[
-            int, _training(min=64, help="Tokens (bytes) per sequence; a canary must fit in.")
+            int, _training(ge=64, description="Tokens (bytes) per sequence; a canary must fit in.")
         ] = 256,
-        seed: Annotated[int, _training(min=0, help="Seed of the order of data.")] = 0,
+        seed: Annotated[int, _training(ge=0, description="Seed of the order of data.")] = 0,
         retention_factor: Annotated[
-            float, _checks(help="Refuse a stage whose loss in other languages exceeds this multiple of the base's.")
+            float,
+            _checks(description="Refuse a stage whose loss in other languages exceeds this multiple of the base's."),
         ] = 1.25,
         max_exposure_bits: Annotated[
-            float, _checks(help="Refuse a stage that gives a canary a higher exposure than this.")
+            float, _checks(description="Refuse a stage that gives a canary a higher exposure than this.")
         ] = 9.0,
         device: Device = "auto",
         devices: Devices = None,
@@ -245,7 +261,7 @@ def evaluate(build: Build, device: Device = "auto", sandbox: Sandbox = None, as_
 def rebase(
     build: Build,
     base: Base,
-    out: Annotated[Path, typer.Option(help="Folder of the new build; the old one stays as it is.")],
+    out: Annotated[Path, typer.Option(description="Folder of the new build; the old one stays as it is.")],
     round_number: Round = None,
     device: Device = "auto",
     sandbox: Sandbox = None,
@@ -270,7 +286,8 @@ def rebase(
 def show_build(
     build: Build,
     state: Annotated[
-        Path | None, typer.Option(help="State folder that knows the run's withdrawals; that of the base if left out.")
+        Path | None,
+        typer.Option(description="State folder that knows the run's withdrawals; that of the base if left out."),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:

@@ -20,45 +20,54 @@ _MAX_GPU_GB = 1e4
 def doctor(
     join: Annotated[
         list[str] | None,
-        typer.Option(help="Invite, multiaddr or HOST:PORT to ask about the way in, NAT and the clock. Repeatable."),
+        typer.Option(
+            description="Invite, multiaddr or HOST:PORT to ask about the way in, NAT and the clock. Repeatable."
+        ),
     ] = None,
     listen: Annotated[
-        list[str] | None, typer.Option(help="Multiaddr the peer will listen on; any free TCP port if left out.")
+        list[str] | None, typer.Option(description="Multiaddr the peer will listen on; any free TCP port if left out.")
     ] = None,
-    state: Annotated[Path | None, typer.Option(help="State folder the peer will use.")] = None,
-    charter: Annotated[Path | None, typer.Option(help="Charter of a run: says what it needs of this machine.")] = None,
+    state: Annotated[Path | None, typer.Option(description="State folder the peer will use.")] = None,
+    charter: Annotated[
+        Path | None, typer.Option(description="Charter of a run: says what it needs of this machine.")
+    ] = None,
     config: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A transformers config.json, or its folder: says what a run of that model needs, at 2,048 tokens.",
+            description="A transformers config.json, or its folder: says what a run of that model "
+            "needs, at 2,048 tokens.",
         ),
     ] = None,
     inner_optimizer: Annotated[
         Literal["adamw", "muon"] | None,
         typer.Option(
-            help="The optimizer of such a run. By default AdamW, which open weights get, and which needs more."
+            description="The optimizer of such a run. By default AdamW, which open weights get, and which needs more."
         ),
     ] = None,
     is_gateway: Annotated[
         bool,
-        typer.Option("--gateway", help="With --config or --charter: judge the machine as a cluster's gateway."),
+        typer.Option("--gateway", description="With --config or --charter: judge the machine as a cluster's gateway."),
     ] = False,
     gpu_gb: Annotated[
         float | None,
-        typer.Option(metavar="GB", help="Ask about another machine, with such a GPU; 0 for none. Needs --memory-gb."),
+        typer.Option(
+            metavar="GB", description="Ask about another machine, with such a GPU; 0 for none. Needs --memory-gb."
+        ),
     ] = None,
     memory_gb: Annotated[
-        float | None, typer.Option(metavar="GB", help="The most memory that the peer may take.")
+        float | None, typer.Option(metavar="GB", description="The most memory that the peer may take.")
     ] = None,
     link: Annotated[
         float | None,
         typer.Option(
-            "--link-mbit", metavar="MBIT/S", min=0.1, help="What this machine's link carries, for a run's needs."
+            "--link-mbit", metavar="MBIT/S", ge=0.1, description="What this machine's link carries, for a run's needs."
         ),
     ] = None,
-    device: Annotated[Literal["auto", "cpu", "cuda", "mps", "xpu"], typer.Option(help="The peer's device.")] = "auto",
-    checkpoints: Annotated[int, typer.Option(min=1, help="With --charter: checkpoints that the peer keeps.")] = 2,
+    device: Annotated[
+        Literal["auto", "cpu", "cuda", "mps", "xpu"], typer.Option(description="The peer's device.")
+    ] = "auto",
+    checkpoints: Annotated[int, typer.Option(ge=1, description="With --charter: checkpoints that the peer keeps.")] = 2,
     json: JsonFlag = False,
 ) -> None:
     """Check this machine: libraries, memory, disk, accelerator, sandbox, ports, and with --join, NAT and clock.

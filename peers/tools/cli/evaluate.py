@@ -26,43 +26,51 @@ def evaluate(
     text: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR", help="Folder or file of text that the run has not trained on; else what the peer holds out."
+            metavar="DIR",
+            description="Folder or file of text that the run has not trained on; else what the peer holds out.",
         ),
     ] = None,
     tasks: Annotated[
         list[str] | None,
         _task_option(
             metavar="LIST",
-            help="Tasks of lm-evaluation-harness, with commas: its names, or your YAML files, questions or folders.",
+            description="Tasks of lm-evaluation-harness, with commas: its names, or your YAML "
+            "files, questions or folders.",
         ),
     ] = None,
     limit: Annotated[
-        int | None, _task_option(min=1, metavar="N", help="Use only this many examples of a task.")
+        int | None, _task_option(ge=1, metavar="N", description="Use only this many examples of a task.")
     ] = None,
     num_fewshot: Annotated[
-        int | None, _task_option(min=0, metavar="N", help="Solved examples before a question; else as the task says.")
+        int | None,
+        _task_option(ge=0, metavar="N", description="Solved examples before a question; else as the task says."),
     ] = None,
-    chat: Annotated[bool, _task_option("--chat", help="Ask through the model's chat template.")] = False,
+    chat: Annotated[bool, _task_option("--chat", description="Ask through the model's chat template.")] = False,
     allow_code: Annotated[
-        bool, _task_option("--allow-code", help="Unsafe: run a task's own Python, and code that the model writes.")
+        bool,
+        _task_option("--allow-code", description="Unsafe: run a task's own Python, and code that the model writes."),
     ] = False,
-    max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Score at most this many tokens.")] = 32_768,
+    max_tokens: Annotated[int, typer.Option(ge=1, metavar="N", description="Score at most this many tokens.")] = 32_768,
     sequence_length: Annotated[
         int | None,
         typer.Option(
-            min=2, metavar="N", help=f"Tokens of a window; {_DEFAULT_WINDOW}, or fewer if the model knows no more."
+            ge=2,
+            metavar="N",
+            description=f"Tokens of a window; {_DEFAULT_WINDOW}, or fewer if the model knows no more.",
         ),
     ] = None,
-    field: Annotated[str | None, typer.Option(help='Field or column with the text, if it is not "text".')] = None,
+    field: Annotated[
+        str | None, typer.Option(description='Field or column with the text, if it is not "text".')
+    ] = None,
     jurisdiction: Annotated[
-        str | None, typer.Option(metavar="COUNTRY", help="Where this machine is, for text that must stay there.")
+        str | None, typer.Option(metavar="COUNTRY", description="Where this machine is, for text that must stay there.")
     ] = None,
     initial_weights: Annotated[
         str | None,
         typer.Option(
             "--initial-weights",
             metavar="SOURCE_OR_MODEL",
-            help="Where round 0 is, if it is not found; also the founder's file of initial weights.",
+            description="Where round 0 is, if it is not found; also the founder's file of initial weights.",
         ),
     ] = None,
     device: DeviceOption = "auto",
@@ -149,7 +157,7 @@ def evaluate(
 
 
 def _describe_tasks(
-    current: "Scores", initial: "Scores | None", model_name: str, *, chat: bool
+    current: Scores, initial: Scores | None, model_name: str, *, chat: bool
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Compare the model's results on the tasks with those of round 0, as entries for `--json` and as lines."""
     from peers.tools.export.task_table import results_with_round0, task_table
@@ -163,7 +171,7 @@ def _describe_tasks(
 
 
 def _describe_text(
-    held_out: "HeldOut", file_count: int, window: int, max_tokens: int
+    held_out: HeldOut, file_count: int, window: int, max_tokens: int
 ) -> tuple[dict[str, Any], list[str]]:
     """Say how much text was scored, as fields for `--json` and as lines. Without files, it was the peer's own."""
     fields = {

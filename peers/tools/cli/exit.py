@@ -38,33 +38,38 @@ class ExitGroup(TyperGroup):
 
 app = typer.Typer(
     cls=ExitGroup,
-    help="Leave with everything: `tapestry exit STATE_DIR --out BUNDLE` writes it, `verify` and `restore` use it.",
+    description="Leave with everything: `tapestry exit STATE_DIR --out BUNDLE` writes it, `verify` "
+    "and `restore` use it.",
 )
 
-Bundle = Annotated[Path, typer.Argument(help="A bundle that `tapestry exit` has written.")]
-RunId = Annotated[str, typer.Option(help="The run's id, from somebody you trust: 64 hexadecimal digits.")]
+Bundle = Annotated[Path, typer.Argument(description="A bundle that `tapestry exit` has written.")]
+RunId = Annotated[str, typer.Option(description="The run's id, from somebody you trust: 64 hexadecimal digits.")]
 # A ledger's *head* is the signed hash of its newest entry. Other peers keep heads, which expose a rewritten ledger.
 Notary = Annotated[
-    list[Path] | None, typer.Option(help="Heads that other peers hold of this one's ledger: a file or folder. Repeat.")
+    list[Path] | None,
+    typer.Option(description="Heads that other peers hold of this one's ledger: a file or folder. Repeat."),
 ]
 
 
 @app.command(_DEFAULT_COMMAND)
 def write(
-    state: Annotated[Path, typer.Argument(help="The peer's state folder; the peer may be running.")],
-    out: Annotated[Path, typer.Option(help="Where to write the bundle; must not exist yet.")],
-    build: Annotated[list[Path] | None, typer.Option(help="A Sovereign Build to take along. Repeat for more.")] = None,
+    state: Annotated[Path, typer.Argument(description="The peer's state folder; the peer may be running.")],
+    out: Annotated[Path, typer.Option(description="Where to write the bundle; must not exist yet.")],
+    build: Annotated[
+        list[Path] | None, typer.Option(description="A Sovereign Build to take along. Repeat for more.")
+    ] = None,
     policy: Annotated[
         list[Path] | None,
-        typer.Option(help="A policy file that neither the state folder nor a build has kept. Repeat for more."),
+        typer.Option(description="A policy file that neither the state folder nor a build has kept. Repeat for more."),
     ] = None,
-    passport: Annotated[Path | None, typer.Option(help="The peer's passport.")] = None,
+    passport: Annotated[Path | None, typer.Option(description="The peer's passport.")] = None,
     identity: Annotated[
         Path | None,
-        typer.Option(help="The peer's key file, which signs the bundle; the state folder's own if left out."),
+        typer.Option(description="The peer's key file, which signs the bundle; the state folder's own if left out."),
     ] = None,
     with_private_key: Annotated[
-        bool, typer.Option("--with-private-key", help="Put the key file in: whoever has the bundle is then the peer.")
+        bool,
+        typer.Option("--with-private-key", description="Put the key file in: whoever has the bundle is then the peer."),
     ] = False,
     json: JsonFlag = False,
 ) -> None:
@@ -113,7 +118,7 @@ def verify(bundle: Bundle, run_id: RunId, notary: Notary = None, json: JsonFlag 
 def restore(
     bundle: Bundle,
     run_id: RunId,
-    out: Annotated[Path, typer.Option(help="Folder to make; must not exist yet.")],
+    out: Annotated[Path, typer.Option(description="Folder to make; must not exist yet.")],
     notary: Notary = None,
     json: JsonFlag = False,
 ) -> None:
@@ -137,7 +142,7 @@ def restore(
     _print_report(result, fields, f"{result.text}\nunpacked to {out}", as_json=json)
 
 
-def _print_report(result: "BundleReport", fields: Mapping[str, object], text: str, *, as_json: bool) -> None:
+def _print_report(result: BundleReport, fields: Mapping[str, object], text: str, *, as_json: bool) -> None:
     print_result({"valid": True, **msgspec.to_builtins(result), **fields}, text, as_json=as_json)
 
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from swarm.net.invite import Invite
 
 
-def _parse_round(text: str) -> "RoundChoice":
+def _parse_round(text: str) -> RoundChoice:
     if text == "best":
         return "best"
     with suppress(ValueError):
@@ -43,13 +43,13 @@ def _parse_round(text: str) -> "RoundChoice":
 
 DeviceOption = Annotated[
     Literal["auto", "cpu", "cuda", "mps", "xpu"],
-    typer.Option(help="auto takes the accelerator, if there is one and the model fits."),
+    typer.Option(description="auto takes the accelerator, if there is one and the model fits."),
 ]
 SourceOrModel = Annotated[
     str,
     typer.Argument(
         metavar="SOURCE_OR_MODEL",
-        help="A state folder, an invite or address, a build, a model folder or a Hugging Face id.",
+        description="A state folder, an invite or address, a build, a model folder or a Hugging Face id.",
     ),
 ]
 Round = Annotated[
@@ -58,11 +58,12 @@ Round = Annotated[
         "--round",
         parser=_parse_round,
         metavar="N",
-        help="The model after this round, or 'best' for the one with the best scores; the newest if left out.",
+        description="The model after this round, or 'best' for the one with the best scores; the newest if left out.",
     ),
 ]
 MemberKey = Annotated[
-    Path | None, typer.Option(metavar="KEY", help="A member's key file, such as the founder's, for a members' run.")
+    Path | None,
+    typer.Option(metavar="KEY", description="A member's key file, such as the founder's, for a members' run."),
 ]
 _NO_TOWER = (
     "this is only the language model, with other tensor names than the original, because the run has not kept the "
@@ -89,16 +90,20 @@ class Warnings:
 def export(
     source: Annotated[
         str,
-        typer.Argument(help="A peer's state folder (the peer may be running), an invite, a build or a model folder."),
+        typer.Argument(
+            description="A peer's state folder (the peer may be running), an invite, a build or a model folder."
+        ),
     ],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder to make; must not exist yet.")],
+    out: Annotated[Path, typer.Option(metavar="DIR", description="Folder to make; must not exist yet.")],
     round_number: Round = None,
     form: Annotated[
         str,
-        typer.Option("--format", help="hf for transformers, gguf for llama.cpp and Ollama, or peft for an adapter."),
+        typer.Option(
+            "--format", description="hf for transformers, gguf for llama.cpp and Ollama, or peft for an adapter."
+        ),
     ] = "hf",
     dtype: Annotated[
-        str, typer.Option(help="original (that of the adopted model, build or folder), or float32.")
+        str, typer.Option(description="original (that of the adopted model, build or folder), or float32.")
     ] = "original",
     identity: MemberKey = None,
     as_json: JsonFlag = False,
@@ -133,7 +138,7 @@ def export(
 
 
 @contextmanager
-def _writing(request: "Export") -> Generator[tuple[Path, ProgressReporter]]:
+def _writing(request: Export) -> Generator[tuple[Path, ProgressReporter]]:
     """Provide a scratch folder and a progress reporter for an export, and explain a full disk or an interruption."""
     out = request.out
     try:
@@ -151,7 +156,7 @@ def _writing(request: "Export") -> Generator[tuple[Path, ProgressReporter]]:
 
 
 def _export_run(
-    origin: "Path | Invite", round_number: "RoundChoice", identity: Path | None, request: "Export", *, as_json: bool
+    origin: Path | Invite, round_number: RoundChoice, identity: Path | None, request: Export, *, as_json: bool
 ) -> None:
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.best_round import better_round_hint, choose_best
@@ -184,7 +189,7 @@ def _export_run(
     _print_export(request, verified, best, warn.messages, as_json=as_json)
 
 
-def _export_folder(source: Path, request: "Export", *, as_json: bool) -> None:
+def _export_folder(source: Path, request: Export, *, as_json: bool) -> None:
     from peers.provenance.subjects import STATEMENT_NAME
     from peers.tools.build.withdrawals import log_build
     from peers.tools.export.local_export import check_destination, export_local_model
@@ -207,9 +212,7 @@ def _export_folder(source: Path, request: "Export", *, as_json: bool) -> None:
     _print_folder_export(request, model, dtype, warn.messages, as_json=as_json)
 
 
-def _print_folder_export(
-    request: "Export", model: "LocalModel", dtype: str, warnings: list[str], *, as_json: bool
-) -> None:
+def _print_folder_export(request: Export, model: LocalModel, dtype: str, warnings: list[str], *, as_json: bool) -> None:
     from peers.models.card import scores_notice
     from peers.models.files import CARD_NAME, licence_in
     from peers.provenance.withdrawn import AFFECTED_NOTICE, is_affected
@@ -243,7 +246,7 @@ def _print_folder_export(
     print_result(document, "\n".join([*map(printable, lines), *_next_step_lines(request)]), as_json=as_json)
 
 
-def _describe_files(request: "Export", dtype: str) -> tuple[dict[str, Any], str]:
+def _describe_files(request: Export, dtype: str) -> tuple[dict[str, Any], str]:
     """Return what an export has written, as fields for `--json` and as a path with its dtype and size."""
     out = request.out
     sizes = {str(path.relative_to(out)): path.stat().st_size for path in sorted(out.rglob("*")) if path.is_file()}
@@ -253,7 +256,7 @@ def _describe_files(request: "Export", dtype: str) -> tuple[dict[str, Any], str]
     return fields, f"{model_path} ({dtype}, {format_size(total_bytes)})"
 
 
-def _next_step_lines(request: "Export") -> list[str]:
+def _next_step_lines(request: Export) -> list[str]:
     """Return the line that says how to use an export, if there is something to say."""
     from peers.models.chatting import chat_lines
     from peers.models.hub import CONFIG_NAME
@@ -271,7 +274,7 @@ def _next_step_lines(request: "Export") -> list[str]:
 
 
 def _print_export(
-    request: "Export", verified: "VerifiedBase", best: "BestChoice | None", warnings: list[str], *, as_json: bool
+    request: Export, verified: VerifiedBase, best: BestChoice | None, warnings: list[str], *, as_json: bool
 ) -> None:
     from peers.models.card import scores_notice
     from peers.tools.lineage.notices import records_notice, withdrawal_fields, withdrawal_lines
@@ -350,24 +353,29 @@ def sample(
     model: SourceOrModel,
     prompt: Annotated[
         str | None,
-        typer.Argument(help="The beginning of a text, or a question for a chat model. If left out, you type them."),
+        typer.Argument(
+            description="The beginning of a text, or a question for a chat model. If left out, you type them."
+        ),
     ] = None,
     chat: Annotated[
         bool | None,
-        typer.Option("--chat/--plain", help="Answer by the chat template, or continue; chat if the model has one."),
+        typer.Option(
+            "--chat/--plain", description="Answer by the chat template, or continue; chat if the model has one."
+        ),
     ] = None,
-    max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Write at most this many tokens.")] = 128,
+    max_tokens: Annotated[int, typer.Option(ge=1, metavar="N", description="Write at most this many tokens.")] = 128,
     temperature: Annotated[
         float | None,
         typer.Option(
-            min=0,
+            ge=0,
             metavar="T",
-            help="Sample at this temperature. The default is the model's own, or else 1 for text and 0 for chat.",
+            description="Sample at this temperature. The default is the model's own, or else 1 for "
+            "text and 0 for chat.",
         ),
     ] = None,
-    greedy: Annotated[bool, typer.Option("--greedy", help="Always take the likeliest token.")] = False,
+    greedy: Annotated[bool, typer.Option("--greedy", description="Always take the likeliest token.")] = False,
     seed: Annotated[
-        int | None, typer.Option(min=0, max=2**63 - 1, metavar="N", help="The same seed draws the same text.")
+        int | None, typer.Option(ge=0, le=2**63 - 1, metavar="N", description="The same seed draws the same text.")
     ] = None,
     device: DeviceOption = "auto",
     round_number: Round = None,

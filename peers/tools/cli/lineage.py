@@ -21,37 +21,42 @@ if TYPE_CHECKING:
     from peers.tools.lineage.unsigned import ExportVerdict
     from peers.tools.lineage.verify import Verdict
 
-app = typer.Typer(help="Where a model comes from: sign it, check it down to the charter, show it to others.")
+app = typer.Typer(description="Where a model comes from: sign it, check it down to the charter, show it to others.")
 
-Model = Annotated[Path, typer.Argument(help="A model folder, a build, a state folder, or a statement.dsse.json.")]
+Model = Annotated[
+    Path, typer.Argument(description="A model folder, a build, a state folder, or a statement.dsse.json.")
+]
 State = Annotated[
-    Path | None, typer.Option(help="State folder whose records, means and checkpoints it is checked against.")
+    Path | None, typer.Option(description="State folder whose records, means and checkpoints it is checked against.")
 ]
 
 
 @app.command("sign")
 def sign(
     build: Annotated[
-        Path | None, typer.Argument(help="Folder of a Sovereign Build or an export; or give --state.")
+        Path | None, typer.Argument(description="Folder of a Sovereign Build or an export; or give --state.")
     ] = None,
     state: Annotated[
         Path | None,
-        typer.Option(help="State folder of a peer: its Shared Base is signed, or BUILD with the records there."),
+        typer.Option(description="State folder of a peer: its Shared Base is signed, or BUILD with the records there."),
     ] = None,
     identity: Annotated[
-        Path | None, typer.Option(help="The peer's key file; the state folder's own if left out.")
+        Path | None, typer.Option(description="The peer's key file; the state folder's own if left out.")
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option(help="Labelled folder: the Shared Base is scored on what it has for evaluation alone."),
+        typer.Option(description="Labelled folder: the Shared Base is scored on what it has for evaluation alone."),
     ] = None,
-    policy: Annotated[Path | None, typer.Option(help="Policy of --data; its own policy.toml if left out.")] = None,
+    policy: Annotated[
+        Path | None, typer.Option(description="Policy of --data; its own policy.toml if left out.")
+    ] = None,
     tier: arguments.TierOption = "public",
     records: Annotated[
         bool,
         typer.Option(
             "--records/--no-records",
-            help="If data was withdrawn, put the run's records beside the model, so that strangers can verify that.",
+            description="If data was withdrawn, put the run's records beside the model, so that "
+            "strangers can verify that.",
         ),
     ] = True,
     json: JsonFlag = False,
@@ -129,16 +134,17 @@ def verify(
     model: Model,
     state: State = None,
     invite: Annotated[
-        str | None, typer.Option(help="The run's invite: its peers' records are fetched, in place of --state.")
+        str | None, typer.Option(description="The run's invite: its peers' records are fetched, in place of --state.")
     ] = None,
     identity: Annotated[
-        Path | None, typer.Option(metavar="KEY", help="A member's key file, for --invite to a members' run.")
+        Path | None, typer.Option(metavar="KEY", description="A member's key file, for --invite to a members' run.")
     ] = None,
-    run_id: Annotated[str | None, typer.Option(help="Refuse a model of any other run.")] = None,
+    run_id: Annotated[str | None, typer.Option(description="Refuse a model of any other run.")] = None,
     initial_weights: Annotated[
         Path | None,
         typer.Option(
-            "--initial-weights", help="The charter's CHARTER.state0.safetensors, to replay means from the beginning."
+            "--initial-weights",
+            description="The charter's CHARTER.state0.safetensors, to replay means from the beginning.",
         ),
     ] = None,
     json: JsonFlag = False,
@@ -215,7 +221,7 @@ def _records_folder(state: Path | None, invite: str | None, identity: Path | Non
             raise LineageError(str(error).replace(str(folder), "the invite's run")) from None
 
 
-def _statement_fields(verdict: "Verdict") -> dict[str, object]:
+def _statement_fields(verdict: Verdict) -> dict[str, object]:
     lineage = verdict.statement.predicate
     return {
         "kind": lineage.kind,
@@ -232,7 +238,7 @@ def _statement_fields(verdict: "Verdict") -> dict[str, object]:
     }
 
 
-def _export_fields(verdict: "ExportVerdict") -> dict[str, object]:
+def _export_fields(verdict: ExportVerdict) -> dict[str, object]:
     model = verdict.run.charter.model
     return {
         "kind": "shared-base",
@@ -250,7 +256,7 @@ def _export_fields(verdict: "ExportVerdict") -> dict[str, object]:
 @app.command("show")
 def show_graph(
     model: Model,
-    dot: Annotated[bool, typer.Option("--dot", help="Print the graph for Graphviz instead.")] = False,
+    dot: Annotated[bool, typer.Option("--dot", description="Print the graph for Graphviz instead.")] = False,
     json: JsonFlag = False,
 ) -> None:
     """Print what a model was made from, as its signed statement says; `verify` checks it further."""
@@ -267,8 +273,8 @@ def show_graph(
 @app.command("export")
 def export(
     model: Model,
-    out: Annotated[Path, typer.Option(help="Where to write the document; must not exist yet.")],
-    form: Annotated[str, typer.Option("--format", help="spdx, cyclonedx or eu-summary.")],
+    out: Annotated[Path, typer.Option(description="Where to write the document; must not exist yet.")],
+    form: Annotated[str, typer.Option("--format", description="spdx, cyclonedx or eu-summary.")],
     json: JsonFlag = False,
 ) -> None:
     """Write a verified statement as SPDX 3, as a CycloneDX ML-BOM, or as the EU summary of training content.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class _Output:
     """Shows progress until the first version of the page is out, then prints where it is, and is silent afterwards."""
 
-    def __init__(self, progress: ProgressReporter, print_location: Callable[["Figures"], None]) -> None:
+    def __init__(self, progress: ProgressReporter, print_location: Callable[[Figures], None]) -> None:
         self._progress = progress
         self._print_location = print_location
         self.is_published = False
@@ -31,7 +31,7 @@ class _Output:
         if not self.is_published:
             self._progress.report(text)
 
-    def on_published(self, figures: "Figures") -> None:
+    def on_published(self, figures: Figures) -> None:
         if not self.is_published:
             self.is_published = True
             self._progress.report("")
@@ -40,22 +40,26 @@ class _Output:
 
 def page(
     source: Annotated[
-        str, typer.Argument(help="The folder of `tapestry found`, a state folder, an invite or an address.")
+        str, typer.Argument(description="The folder of `tapestry found`, a state folder, an invite or an address.")
     ],
-    out: Annotated[Path | None, typer.Option(metavar="DIR", help="Write static files into this folder.")] = None,
+    out: Annotated[Path | None, typer.Option(metavar="DIR", description="Write static files into this folder.")] = None,
     serve: Annotated[
         str | None,
-        typer.Option(metavar="[HOST:]PORT", help="Serve the page, on 127.0.0.1 unless HOST says 0.0.0.0 or another."),
+        typer.Option(
+            metavar="[HOST:]PORT", description="Serve the page, on 127.0.0.1 unless HOST says 0.0.0.0 or another."
+        ),
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", help="Write the files again after each round.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", description="Write the files again after each round.")] = False,
     invite: Annotated[
         str | None,
-        typer.Option("--invite", metavar="INVITE", help="For the line to join, instead of the source's own."),
+        typer.Option("--invite", metavar="INVITE", description="For the line to join, instead of the source's own."),
     ] = None,
     identity: MemberKey = None,
     state: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="For the page's sums and records; in ~/.local/state/tapestry if left out."),
+        typer.Option(
+            metavar="DIR", description="For the page's sums and records; in ~/.local/state/tapestry if left out."
+        ),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -146,7 +150,7 @@ def _lock_work_folder(stack: ExitStack, folder: Path) -> None:
 
 
 def _print_published(
-    figures: "Figures", run_id: str, url: str | None, out: Path | None, warn: Warnings, *, follows: bool, as_json: bool
+    figures: Figures, run_id: str, url: str | None, out: Path | None, warn: Warnings, *, follows: bool, as_json: bool
 ) -> None:
     """Print where the page is, and warn if it may be out of date."""
     if figures.may_be_behind:

@@ -32,14 +32,18 @@ _PIECE_ELEMENTS = 2**20
 
 
 def successor(
-    state: Annotated[Path, typer.Argument(help="The state folder of any member's peer.")],
-    folder: Annotated[Path, typer.Argument(help="Where to put the new run's charter and weights; must not exist yet.")],
+    state: Annotated[Path, typer.Argument(description="The state folder of any member's peer.")],
+    folder: Annotated[
+        Path, typer.Argument(description="Where to put the new run's charter and weights; must not exist yet.")
+    ],
     round_number: Annotated[
-        int | None, typer.Option("--round", metavar="N", min=0, help="Continue from round N, and not the newest.")
+        int | None, typer.Option("--round", metavar="N", ge=0, description="Continue from round N, and not the newest.")
     ] = None,
     member: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME=COUNTRY", help="A member's country, if the records do not show it. Repeatable."),
+        typer.Option(
+            metavar="NAME=COUNTRY", description="A member's country, if the records do not show it. Repeatable."
+        ),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -80,7 +84,7 @@ def successor(
     _report(folder, charter, countries, [*unstated, *_warnings(charter, rules)], as_json=as_json)
 
 
-def _read_members(base: "VerifiedBase", typed_countries: dict[str, str]) -> tuple[Rules, dict[str, str]]:
+def _read_members(base: VerifiedBase, typed_countries: dict[str, str]) -> tuple[Rules, dict[str, str]]:
     """Return the newest rules in the state folder, and the country of each member that is still in the run."""
     from swarm.storage.documents import read_documents
     from swarm.sync.folder import end_of, verify_folder
@@ -110,7 +114,7 @@ def _read_members(base: "VerifiedBase", typed_countries: dict[str, str]) -> tupl
     return rules, {name: countries[name] for name in names}
 
 
-def _refuse_withdrawn_data(base: "VerifiedBase") -> None:
+def _refuse_withdrawn_data(base: VerifiedBase) -> None:
     """Raise a `StateError` if the base has seen data that a member has withdrawn, which a new run would hide."""
     from peers.tools.lineage.unstated import first_unstated_round
 
@@ -128,7 +132,7 @@ def _refuse_withdrawn_data(base: "VerifiedBase") -> None:
     raise StateError(f"the model of round {base.position.round} has seen data that {owner} has withdrawn: {remedy}")
 
 
-def _write_initial_weights(base: "VerifiedBase", path: Path, report: Callable[[str], None]) -> str:
+def _write_initial_weights(base: VerifiedBase, path: Path, report: Callable[[str], None]) -> str:
     """Write the base and the model's files as a run's initial weights, and return the digest of that state."""
     from peers.models.initial_state import initial_state_digest
     from peers.models.initial_state_file import create_initial_state_file

@@ -10,17 +10,19 @@ import typer
 from peers.cli.output import JsonFlag, print_result
 
 Address = Annotated[
-    str | None, typer.Argument(metavar="[INVITE]", help="An invite, or the multiaddr or HOST[:PORT] of any node.")
+    str | None,
+    typer.Argument(metavar="[INVITE]", description="An invite, or the multiaddr or HOST[:PORT] of any node."),
 ]
 Events = Annotated[
     Path | None,
-    typer.Option("--events", help="Instead of a swarm: an events.jsonl, or a folder with some; no network."),
+    typer.Option("--events", description="Instead of a swarm: an events.jsonl, or a folder with some; no network."),
 ]
-RunId = Annotated[str | None, typer.Option(help="Refuse any other run than this one.")]
+RunId = Annotated[str | None, typer.Option(description="Refuse any other run than this one.")]
 Passport = Annotated[
-    Path | None, typer.Option(help="Passport of an observer (or a peer), for what a run shows to its members only.")
+    Path | None,
+    typer.Option(description="Passport of an observer (or a peer), for what a run shows to its members only."),
 ]
-IdentityKey = Annotated[Path | None, typer.Option(help="A member's key file, or the key of --passport.")]
+IdentityKey = Annotated[Path | None, typer.Option(description="A member's key file, or the key of --passport.")]
 
 
 def watch(
@@ -30,7 +32,7 @@ def watch(
     passport: Passport = None,
     identity: IdentityKey = None,
     once: Annotated[
-        bool, typer.Option("--once", help="Print the present state as text and end, as without a terminal.")
+        bool, typer.Option("--once", description="Print the present state as text and end, as without a terminal.")
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -57,7 +59,7 @@ def watch(
 
 def dashboard(
     address: Address = None,
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="Port on 127.0.0.1; 0 is any free one.")] = 8470,
+    port: Annotated[int, typer.Option(ge=0, le=65_535, description="Port on 127.0.0.1; 0 is any free one.")] = 8470,
     log: Events = None,
     run_id: RunId = None,
     passport: Passport = None,

@@ -26,7 +26,7 @@ class Finding:
     remedy: str = ""
     """Advice for the user; empty if there is nothing to do."""
 
-    def for_json(self) -> "Finding":
+    def for_json(self) -> Finding:
         """Return this finding with the check's released name, in which a memory mode is called a rung."""
         if self.check == "memory mode":
             return replace(self, check="rung")

@@ -82,7 +82,7 @@ def confined(task: str, *, allows_code: bool, is_private: bool) -> Generator[Cou
 
         try:
             yield handler.counts
-        except (TapestryError, MemoryError):
+        except TapestryError, MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - a task's file can make the harness raise anything
             raise _explain_failure(task, error, is_private=is_private) from None

@@ -160,7 +160,7 @@ def _load_local_data(task: OwnTask, config: dict[str, Any], scratch: Path, remar
     try:
         with _hub_access(task.name, is_online=False):
             return datasets.load_dataset(config["dataset_path"], **options)
-    except (DatasetsError, ValueError):
+    except DatasetsError, ValueError:
         if config["dataset_path"] == "json":
             # Read the files with our own reader, whose error names the faulty line without quoting it.
             for path in task.files:
@@ -206,7 +206,7 @@ def _is_hub_reached() -> bool:
     """Probe the hub once, because the libraries would keep trying for minutes if it is unreachable."""
     try:
         return get_session().head(constants.ENDPOINT, timeout=_HUB_TIMEOUT_S).status_code < 500
-    except (HTTP_ERROR, OSError):
+    except HTTP_ERROR, OSError:
         return False
 
 
@@ -220,7 +220,7 @@ def _hub_access(name: str, *, is_online: bool) -> Generator[None]:
             patch.object(constants, "HF_HUB_OFFLINE", is_offline),
         ):
             yield
-    except (ConnectionError, DatasetNotFoundError, HTTP_ERROR):
+    except ConnectionError, DatasetNotFoundError, HTTP_ERROR:
         if is_offline:
             cause = "is out of reach, and its cache here lacks it"
             remedy = "connect once"

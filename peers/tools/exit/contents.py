@@ -61,7 +61,7 @@ class BundleFile:
     """Whether the file at `path` never changes, although it may be deleted."""
 
     @classmethod
-    def of(cls, name: str, data: bytes) -> "BundleFile":
+    def of(cls, name: str, data: bytes) -> BundleFile:
         """Return a piece with this content."""
         return cls(name, data=data, size_bytes=len(data))
 

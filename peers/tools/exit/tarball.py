@@ -48,7 +48,7 @@ def read_first(bundle: BinaryIO, name: str, max_bytes: int, bundle_name: str) ->
     block = bundle.read(_BLOCK_BYTES)
     try:
         info = tarfile.TarInfo.frombuf(block, "utf-8", "strict")
-    except (tarfile.HeaderError, UnicodeDecodeError):
+    except tarfile.HeaderError, UnicodeDecodeError:
         raise LineageError(f"{bundle_name} is not a bundle: it does not begin as one") from None
     if info.name != name or block != header(name, info.size) or info.size > max_bytes:
         raise LineageError(f"{bundle_name} is not a bundle: it does not begin with {name}")

@@ -88,7 +88,7 @@ def write_bundle(
             times_before = _modification_times(state)
             try:
                 return _write_once(state, scratch, out, identity, extras, at, report)
-            except (LineageError, FileNotFoundError):
+            except LineageError, FileNotFoundError:
                 if _modification_times(state) == times_before:
                     raise  # no peer is running there, so another try would fail in the same way
             report("the peer has changed its state folder meanwhile: beginning anew")

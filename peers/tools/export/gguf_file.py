@@ -99,7 +99,7 @@ def write_gguf(folder: Path, out: Path, *, name: str, is_private: bool = False) 
     return GgufSummary(metadata, stops)
 
 
-def _write_file(writer: gguf.GGUFWriter, tensors: Collection["GgufTensor"]) -> None:
+def _write_file(writer: gguf.GGUFWriter, tensors: Collection[GgufTensor]) -> None:
     for tensor in tensors:
         writer.add_tensor_info(tensor.name, tensor.shape, np.dtype(np.void), tensor.size_bytes, raw_dtype=tensor.kind)
     with closing(writer):
@@ -121,7 +121,7 @@ def _read_generation_settings(folder: Path) -> dict[str, Any]:
         return {key: value for key, value in json.loads(path.read_bytes()).items() if value is not None}
     except FileNotFoundError:
         return {}
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         raise ModelError(f"the model's {path.name} is no JSON object: export with --format hf, and mend it") from None
 
 

@@ -35,7 +35,7 @@ def read_config(config_json: str | bytes) -> Any:
     try:
         fields = json.loads(config_json)
         model_type = str(fields.pop("model_type"))
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise unsupported("a model without a transformers config") from None
     if model_type not in ARCHITECTURES:
         raise unsupported(f"{model_type} models, only for {', '.join(ARCHITECTURES)}")

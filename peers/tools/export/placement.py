@@ -8,7 +8,7 @@ import copy
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -21,8 +21,6 @@ from peers.models.experts import cast_experts
 from peers.models.torch_modes import float32_output
 from peers.tools.export.loading import LoadedModel
 from swarm.errors import DeviceError, ModelError, TapestryError
-
-T = TypeVar("T")
 
 
 class Placement:
@@ -44,7 +42,7 @@ class Placement:
         """Where and how the last work was computed."""
         return {"device": self.device.kind, "precision": self.device.precision}
 
-    def run(self, loaded: LoadedModel, work: Callable[[LoadedModel], T]) -> T:
+    def run[T](self, loaded: LoadedModel, work: Callable[[LoadedModel], T]) -> T:
         """Return the result of `work` for the model, which stays on the device until `release`.
 
         Raises:

@@ -142,7 +142,7 @@ def _frozen_weights_at(location: str, spec: Model, fetcher: BaseFetcher) -> Path
         return require_frozen(locate.resolve(location).folder, spec)
     try:
         verified = fetcher.get_base(source, None)
-    except (NetworkError, StateError):
+    except NetworkError, StateError:
         # Any round leads to the frozen weights, and even a bootstrap node has round 0.
         verified = fetcher.get_base(source, 0)
     fetcher.get_frozen_weights(source, verified)

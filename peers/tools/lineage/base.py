@@ -129,7 +129,7 @@ def prove_base(
             position = end_of(run, verified_rounds)
             evidence = collect_evidence(run, state)
             return verified_rounds, VerifiedBase(run, position, restored.base_N, state, restored.leaves, evidence)
-        except (LineageError, StateError):
+        except LineageError, StateError:
             if not tries_left or (last_round, checkpoints) == (last_record(state), snapshot_rounds(state)):
                 raise
     raise AssertionError("the last try returns or raises")

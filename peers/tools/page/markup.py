@@ -42,7 +42,7 @@ _STYLE_HASH = base64.b64encode(hashlib.sha256(_STYLE.encode()).digest()).decode(
 POLICY = f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; img-src data:; base-uri 'none'; form-action 'none'"
 """The content security policy. The only image is an empty icon, which keeps browsers from asking for one."""
 UV_URL = "https://docs.astral.sh/uv/getting-started/installation/"
-_INSTALL = "uv tool install --python 3.11 --torch-backend auto --compile-bytecode git+"
+_INSTALL = "uv tool install --python 3.14 --torch-backend auto --compile-bytecode git+"
 """The sandboxed trainer cannot store bytecode, so without that option it would compile torch at every start."""
 _MIN_INDEPENDENT_VOTERS = 3
 """With fewer voters, the rounds depend on one particular machine."""

@@ -136,6 +136,6 @@ class Logs:
         """Report the run from a state folder's charter, if that is readable. The peer verified it before keeping it."""
         try:
             charter = files.read(charter_path).charter
-        except (CharterError, UsageError):
+        except CharterError, UsageError:
             return
         self._on_seen(run_seen(signing.run_id(charter), charter, float(charter.run.created)))

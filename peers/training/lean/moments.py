@@ -43,11 +43,11 @@ class Moment(NamedTuple):
     scales_B1: Tensor
 
     @staticmethod
-    def of(state: dict[str, Any], name: str) -> "Moment":
+    def of(state: dict[str, Any], name: str) -> Moment:
         """Return all blocks of the named moment in a parameter's state."""
         return Moment(state[f"{name}_codes"], state[f"{name}_scales"])
 
-    def part(self, blocks: slice) -> "Moment":
+    def part(self, blocks: slice) -> Moment:
         """Return a view of some of the blocks."""
         return Moment(self.codes_BK[blocks], self.scales_B1[blocks])
 

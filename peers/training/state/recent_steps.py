@@ -53,7 +53,7 @@ def read_recent_steps(path: Path, fragments: Fragments, digests: Collection[str]
         file: Any = safe_open(path, "np")
         metadata = msgspec.json.decode(file.metadata()["about"], type=_Metadata)
         mean_N = file.get_slice(_TENSOR_NAME)
-    except (SafetensorError, OSError, msgspec.DecodeError, KeyError, TypeError):
+    except SafetensorError, OSError, msgspec.DecodeError, KeyError, TypeError:
         return None
 
     has_shape = mean_N.get_shape() == [fragments.whole.elements] and mean_N.get_dtype() == "F32"

@@ -80,7 +80,7 @@ def load_whole(
             noise = Noise("cpu")
             for name, sources in states.items():
                 fill(inner.state[named[name]], sources, named[name], noise)
-    except (SafetensorError, OSError, msgspec.DecodeError, KeyError, TypeError, ValueError, IndexError, RuntimeError):
+    except SafetensorError, OSError, msgspec.DecodeError, KeyError, TypeError, ValueError, IndexError, RuntimeError:
         raise UnusableError("is damaged") from None
     return metadata.round
 

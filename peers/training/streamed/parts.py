@@ -131,7 +131,7 @@ class LayerCall:
     """Whether the hidden states were passed by keyword."""
 
     @staticmethod
-    def capture(arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, "LayerCall"]:
+    def capture(arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, LayerCall]:
         """Split a layer's arguments into the hidden states [b, L, D] and all the others."""
         hidden_bLD = arguments[0] if arguments else named.get(_HIDDEN_STATES)
         others = {name: value for name, value in named.items() if name != _HIDDEN_STATES}

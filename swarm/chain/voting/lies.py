@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, S
 
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
-from swarm.chain.voting.rule import ReadValue, T, VotingRule, highest
+from swarm.chain.voting.rule import ReadValue, VotingRule, highest
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -31,7 +31,7 @@ class ToleratesLies(VotingRule):
     ) -> wire.Accepted | None:
         return highest(votes.values())  # its endorsements unlock every voter that has reported a lower one
 
-    def check_endorsements(self, endorsements: Sequence[wire.Sealed], verify: Callable[[], T]) -> T:
+    def check_endorsements[T](self, endorsements: Sequence[wire.Sealed], verify: Callable[[], T]) -> T:
         return verify()
 
     def check_value_size(self, size_bytes: int) -> None:

@@ -6,7 +6,7 @@ A rule is pure. It sends and stores nothing, and every peer derives the same one
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
@@ -23,7 +23,6 @@ class VotedValue(NamedTuple):
     """Whether a new value would be better, provided that this one is not decided."""
 
 
-T = TypeVar("T")
 ReadValue = Callable[[bytes], VotedValue]
 
 
@@ -93,7 +92,7 @@ class VotingRule(ABC):
         """
 
     @abstractmethod
-    def check_endorsements(self, endorsements: Sequence[wire.Sealed], verify: Callable[[], T]) -> T | None:
+    def check_endorsements[T](self, endorsements: Sequence[wire.Sealed], verify: Callable[[], T]) -> T | None:
         """Return `verify()` if the rule demands endorsements. Otherwise raise `ProtocolError` if there are any."""
 
     @abstractmethod

@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
 from itertools import count
-from typing import TypeVar
 
 from swarm.clock import unix_s
 from swarm.errors import ProtocolError
@@ -20,8 +19,6 @@ from swarm.net.dht.listing import MAX_SAMPLE_ENTRIES, Entry, EntryQuota
 from swarm.net.dht.validation import MAX_ANSWER_BYTES, MAX_BAD_ENTRIES, Accept, is_valid_entry
 from swarm.net.tasks import cancel_all, spawn
 from swarm.net.transport import AnnouncementSample, StreamLostError
-
-F = TypeVar("F")
 
 _NODES_PER_REQUEST = 3
 """The most nodes that are asked, one after another."""
@@ -133,13 +130,13 @@ class DelegatedDHT:
                 break
         return True
 
-    async def _ask(self, node: PeerId, request: wire.Frame, expected: type[F], max_bytes: int) -> F | None:
+    async def _ask[F](self, node: PeerId, request: wire.Frame, expected: type[F], max_bytes: int) -> F | None:
         try:
             async with asyncio.timeout(_ANSWER_LIMIT_S):
                 with closing(await self._transport.open_protocol(node, DHT_PROTOCOL)) as stream:
                     await stream.send(wire.encode(request))
                     return wire.decode(await stream.receive(max_bytes), expected)
-        except (StreamLostError, ProtocolError, TimeoutError):
+        except StreamLostError, ProtocolError, TimeoutError:
             return None
 
 

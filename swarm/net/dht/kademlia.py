@@ -56,7 +56,7 @@ class KademliaDHT:
     @classmethod
     async def create(
         cls, p2p: Daemon, run_id: str, accept: Accept, entry_points: Sequence[PeerId], *, is_dialable: bool = True
-    ) -> "KademliaDHT":
+    ) -> KademliaDHT:
         """Join the run's DHT through peers that the daemon is already connected to.
 
         A peer that cannot be dialled reads and announces, but stores no entries, because others could not fetch them.

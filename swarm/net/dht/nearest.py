@@ -5,9 +5,7 @@ skipped for at most `_MAX_BACKOFF_S`, because a longer backoff would keep peers 
 """
 
 from collections.abc import Callable, Iterable
-from typing import Generic, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 _MIN_BACKOFF_S = 10.0
 _MAX_BACKOFF_S = 30.0
@@ -20,7 +18,7 @@ class _Silence(NamedTuple):
     skipped_until_s: float
 
 
-class NearestNodes(Generic[T]):
+class NearestNodes[T]:
     """The nodes nearest to a key, with a contact of type `T` each: up to `max_nodes` live and as many silent ones.
 
     Every answer names nodes near the key, so repeated look-ups need no search. Silent nodes are skipped for a short

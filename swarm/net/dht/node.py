@@ -94,7 +94,7 @@ class _Validator(RecordValidatorBase):
         try:
             peer = _FlatSerializer.loads(record.subkey)
             sealed = _FlatSerializer.loads(record.value)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return False
         if not (isinstance(peer, str) and isinstance(sealed, bytes)):
             return False
@@ -153,7 +153,7 @@ class KademliaNode:
     A node that cannot be dialled stores no entries for others, because they could not fetch them.
     """
 
-    def __init__(self, protocol: "_Protocol", me: PeerID, key: DHTID, *, stores_entries: bool) -> None:
+    def __init__(self, protocol: _Protocol, me: PeerID, key: DHTID, *, stores_entries: bool) -> None:
         self._protocol = protocol
         self._key = key
         self.me = PeerId(me.to_base58())
@@ -164,7 +164,7 @@ class KademliaNode:
         self.stores_entries = stores_entries
 
     @classmethod
-    async def start(cls, p2p: Daemon, run_id: str, accept: Accept, *, is_dialable: bool) -> "KademliaNode":
+    async def start(cls, p2p: Daemon, run_id: str, accept: Accept, *, is_dialable: bool) -> KademliaNode:
         """Start a node for one run on a running daemon."""
         me = p2p.peer_id
         assert me is not None, "the daemon runs"
@@ -278,7 +278,7 @@ class _Protocol(DHTProtocol):
         is_valid = self._validate_record(key.to_bytes(), self.serializer.dumps(subkey), value, expires_s)
         return is_valid and self.storage.store_subkey(key, subkey, value, expires_s)
 
-    def get_stub(self, peer: PeerID) -> "_CheckedStub":  # pyright: ignore[reportIncompatibleMethodOverride]
+    def get_stub(self, peer: PeerID) -> _CheckedStub:  # pyright: ignore[reportIncompatibleMethodOverride]
         return _CheckedStub(super().get_stub(peer))
 
     async def rpc_find(self, request: FindRequest, context: P2PContext) -> FindResponse:
@@ -402,8 +402,8 @@ class _SampledStorage(DHTLocalStorage):
 class _PendingCalls(dict[object, asyncio.Future[bytes]]):
     """hivemind's table of calls that wait for p2pd, changed so that a finished call counts as absent.
 
-    After the whole process has been paused, an answer can arrive just as its call times out. From Python 3.12 on, that
-    would permanently end hivemind's task that reads answers.
+    After the whole process has been paused, an answer can arrive just as its call times out. That would
+    permanently end hivemind's task that reads answers.
     """
 
     def __contains__(self, call: object) -> bool:

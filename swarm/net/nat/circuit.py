@@ -31,7 +31,7 @@ _NONCE = struct.Struct("<Q4x")
 
 async def call(
     stream: AuditedStream, identity: Identity, run_id: str, peer: PeerId, *, region: str = "", punches: bool = False
-) -> "Circuit":
+) -> Circuit:
     """Play the caller's side of the handshake, on a stream to a relay in `region` that leads to `peer`.
 
     `punches` tells the other end that the stream serves only to arrange a direct connection by hole punching.
@@ -53,9 +53,7 @@ async def call(
     return Circuit(stream, peer, send_cipher, receive_cipher, punches, region)
 
 
-async def answer(
-    stream: AuditedStream, identity: Identity, run_id: str, peer: PeerId, *, region: str = ""
-) -> "Circuit":
+async def answer(stream: AuditedStream, identity: Identity, run_id: str, peer: PeerId, *, region: str = "") -> Circuit:
     """Play the answering side of the handshake with the caller `peer`. Raises the same errors as `call`."""
     async with asyncio.timeout(HANDSHAKE_LIMIT_S):
         data = await stream.receive(wire.RelayData, wire.MAX_REQUEST_BYTES)

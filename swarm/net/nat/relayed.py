@@ -185,7 +185,7 @@ class RelayedTransport:
 
         try:
             return await self._direct_transport.punch(arrange, self.host)
-        except (StreamLostError, ProtocolError, TimeoutError):
+        except StreamLostError, ProtocolError, TimeoutError:
             now_s = monotonic_s()
             self._no_punch_until_s = {other: at_s for other, at_s in self._no_punch_until_s.items() if at_s > now_s}
             self._no_punch_until_s[peer] = now_s + _NO_PUNCH_S
@@ -270,7 +270,7 @@ class RelayedTransport:
 
             try:
                 notice = await stream.receive(wire.RelayFrom, wire.MAX_REQUEST_BYTES)
-            except (StreamLostError, ProtocolError):
+            except StreamLostError, ProtocolError:
                 stream.close()
                 self.lost()
                 await asyncio.sleep(RETRY_S)

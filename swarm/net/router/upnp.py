@@ -115,7 +115,7 @@ class Upnp:
             if "<!ENTITY" in text:  # XML entities can expand without bound.
                 raise RouterError("a malformed answer")
             document = ElementTree.fromstring(text)
-        except (httpx2.HTTPError, httpx2.InvalidURL, ElementTree.ParseError, ValueError):
+        except httpx2.HTTPError, httpx2.InvalidURL, ElementTree.ParseError, ValueError:
             raise RouterError("a missing or malformed answer") from None
 
         if not answer.is_success:

@@ -12,7 +12,7 @@ from swarm.clock import monotonic_s
 from swarm.net.tcp.bbr import BbrRestarter
 
 HAS_SEND_LIMITS = sys.platform == "linux"
-# Linux's numbers for two socket options that Python 3.11 has no names for.
+# Linux's numbers for two socket options that not every Python has names for.
 _TCP_NOTSENT_LOWAT = 25
 _SO_MAX_PACING_RATE = 47
 _UNLIMITED_BYTES_PER_S = 2**31 - 1

@@ -44,7 +44,7 @@ wait for a slow peer must not hold up the others."""
 _POLL_EVERY_MS = 100
 
 
-def take_over(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> "Pipe":
+def take_over(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Pipe:
     """Turn an asyncio stream into a `Pipe`, keeping its unread bytes. Neither argument may be used afterwards."""
     buffered = cast(bytearray, reader._buffer)  # pyright: ignore[reportAttributeAccessIssue] (asyncio has no public way)
     received = bytes(buffered)

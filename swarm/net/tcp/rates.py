@@ -206,7 +206,7 @@ def is_loss_limited(connection: socket.socket) -> bool:
     return is_slow and path.retransmissions > 0 and has_no_queue
 
 
-def _is_long_enough(window: "deque[Sample]", start: int) -> bool:
+def _is_long_enough(window: deque[Sample], start: int) -> bool:
     """Return whether the window would span enough samples and bytes if it began at index `start`."""
     if len(window) - start <= _MIN_SAMPLES:
         return False

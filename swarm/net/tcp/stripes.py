@@ -49,7 +49,7 @@ class Stripes:
     """The stripes of one connection. There are none at first, and their number doubles while loss is the limit."""
 
     def __init__(
-        self, tcp: socket.socket, key: bytes, meter: LinkMeter, dial: "Callable[[Stripes, int], bool] | None" = None
+        self, tcp: socket.socket, key: bytes, meter: LinkMeter, dial: Callable[[Stripes, int], bool] | None = None
     ) -> None:
         """Prepare stripes for a connection.
 

@@ -1,7 +1,7 @@
 """Encodes and decodes messages (frames), and signs (*seals*) and verifies statements."""
 
 from types import UnionType
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -11,9 +11,6 @@ from swarm.identity.peer_id import verify
 from swarm.net.transport import Buffer
 from swarm.net.wire.frame import Frame, Sealed
 from swarm.versioning import serialization
-
-F = TypeVar("F")
-S = TypeVar("S", bound=Frame)
 
 _DECODERS: dict[object, msgspec.msgpack.Decoder[Any]] = {}
 """One cached decoder for each expected type."""
@@ -25,7 +22,7 @@ def encode(frame: Frame, reader: str = serialization.CURRENT_RELEASE) -> bytes:
 
 
 @overload
-def decode(data: Buffer, expected: type[F]) -> F: ...
+def decode[F](data: Buffer, expected: type[F]) -> F: ...
 @overload
 def decode(data: Buffer, expected: UnionType) -> Any: ...
 def decode(data: Buffer, expected: Any) -> Any:
@@ -68,7 +65,7 @@ def seal(identity: Identity, statement: Frame) -> Sealed:
     return Sealed(identity.peer_id, payload, signature)
 
 
-def unseal(sealed: Sealed, expected: type[S]) -> S:
+def unseal[S: Frame](sealed: Sealed, expected: type[S]) -> S:
     """Verify the author's signature, and return the statement inside.
 
     Raises:

@@ -28,16 +28,16 @@ class Ballot(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def rank(self) -> tuple[int, int, PeerId]:
         return self.term, self.attempt, self.leader
 
-    def __lt__(self, other: "Ballot") -> bool:
+    def __lt__(self, other: Ballot) -> bool:
         return self.rank < other.rank
 
-    def __le__(self, other: "Ballot") -> bool:
+    def __le__(self, other: Ballot) -> bool:
         return self.rank <= other.rank
 
-    def __gt__(self, other: "Ballot") -> bool:
+    def __gt__(self, other: Ballot) -> bool:
         return self.rank > other.rank
 
-    def __ge__(self, other: "Ballot") -> bool:
+    def __ge__(self, other: Ballot) -> bool:
         return self.rank >= other.rank
 
 

@@ -76,7 +76,7 @@ def _verify_sealed(sealed: wire.Sealed, run: Run) -> tuple[wire.Announcement, Pa
     try:
         entry = wire.unseal(sealed, wire.Announcement)
         signed = passports.decode(entry.passport)
-    except (ProtocolError, PassportError):
+    except ProtocolError, PassportError:
         return None
 
     if entry.run_id != run.id or entry.peer != sealed.author:

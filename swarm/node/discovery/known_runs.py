@@ -49,13 +49,13 @@ def recall(address: str) -> RunAtAddress | None:
     try:
         file = file_of(address)
         data = file.read_bytes()
-    except (UsageError, OSError):
+    except UsageError, OSError:
         return None
 
     try:
         _, invite, name = data.decode().removesuffix("\n").split("\n")
         return RunAtAddress(address, decode(invite), name)
-    except (ValueError, UsageError):
+    except ValueError, UsageError:
         raise StateError(f"{file}, which names the run at {address}, is damaged: delete it") from None
 
 

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 from zlib import crc32
 
 from multiaddr import Multiaddr
@@ -58,7 +58,6 @@ _PORTS = range(20_000, 30_000)
 _PORTS_TRIED = 8
 TRAFFIC_EVERY_S = 60.0
 _DAY_S = 86_400
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -84,7 +83,7 @@ class Network:
             await asyncio.Event().wait()
         await self.daemon.watch()
 
-    async def during(self, work: Coroutine[Any, Any, T]) -> T:
+    async def during[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` and return its result. Raises NetworkError if the daemon ends first."""
         if self.daemon is None:
             return await work
@@ -282,7 +281,7 @@ def request_only_transport(transport: Transport, ledger: Ledger, needs: str = ""
     return AuditedTransport(transport, ledger, gate.protocol_permit, needs)
 
 
-async def run_as_client(
+async def run_as_client[T](
     identity: Path, work: Callable[[Network], Coroutine[Any, Any, T]], listen: Sequence[Multiaddr] = ()
 ) -> T:
     """Start a network with the key file `identity`, run `work` on it, stop it again, and return the result.

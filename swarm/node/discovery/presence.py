@@ -191,7 +191,7 @@ class Presence:
                 sample = AnnouncementSample(await self.dht.announcements(), 0)
             else:
                 sample = await self.dht.sample(named)
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             return  # The previous view stays.
         entries, total = sample
         self.total = max(total, len(entries))

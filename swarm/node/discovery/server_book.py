@@ -138,7 +138,7 @@ def read_statement(signed: wire.Sealed) -> wire.ServerAddresses:
     statement = wire.unseal(signed, wire.ServerAddresses)
     try:
         addresses = decode(encode(Invite(statement.run_id, statement.addresses))).addresses
-    except (UsageError, ValueError):
+    except UsageError, ValueError:
         raise ProtocolError("a server's addresses that make no invite") from None
     if any(_server_of(address) != signed.author for address in addresses):
         raise ProtocolError("a server's statement with the address of another peer")

@@ -149,7 +149,7 @@ class Credentials:
         """
         try:
             signed = passports.read(Path(self.config.state, PASSPORT_NAME))
-        except (UsageError, PassportError):
+        except UsageError, PassportError:
             return None
         verdict = run.rules.admit(signed, self._identity.peer_id, now_s)
         applies = isinstance(verdict, Admitted) or verdict == Refused(RefusalReason.REVOKED)
@@ -215,7 +215,7 @@ def read_stored_run(state: Path) -> Run | None:
     """Return the run that a state folder belongs to, or None if it contains no readable charter."""
     try:
         return Run(files.read(state / "charter.toml").charter)
-    except (UsageError, CharterError):
+    except UsageError, CharterError:
         return None
 
 

@@ -115,7 +115,7 @@ class DataCap:
             days = msgspec.json.decode((self.state / name).read_bytes(), type=_BytesByDay)
         except FileNotFoundError:
             return {}
-        except (OSError, msgspec.DecodeError, UnicodeError):
+        except OSError, msgspec.DecodeError, UnicodeError:
             raise StateError(f"cannot read {self.state / name}; delete it to count traffic from zero") from None
 
         cutoff = date.fromtimestamp(unix_s()) - _WINDOW

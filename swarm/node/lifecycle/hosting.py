@@ -21,7 +21,7 @@ class Hosting:
     corpora: Sequence[CorpusFolder]
     opened: Callable[[Engine, Sequence[Multiaddr], Sequence[Multiaddr]], Coroutine[None, None, None]] | None = None
     """Called once the node has its state and answers requests, with its own addresses and `Network.outside`."""
-    watch: "Callable[[Engine], Coroutine[None, None, None]] | None" = None
+    watch: Callable[[Engine], Coroutine[None, None, None]] | None = None
     """A task that runs beside the rounds."""
 
     def keep_tokenizer(self, charter: Charter, state: Path) -> bool:

@@ -266,7 +266,7 @@ async def _ask_passport(
     """Ask a peer whether it has a passport for this one, and return None if it does not answer."""
     try:
         return await caller.ask(peer, request, wire.PassportIs | wire.Missing, wire.MAX_HELLO_BYTES, _ASK_LIMIT_S)
-    except (StreamLostError, ProtocolError):
+    except StreamLostError, ProtocolError:
         return None
 
 

@@ -113,7 +113,7 @@ def _score_rules(config: NodeConfig) -> ScoreRules | None:
         return ScoreRules()
     try:
         policy = read_policy(policy_path(Path(config.state), config.policy))
-    except (PolicyError, UsageError):
+    except PolicyError, UsageError:
         return None
     if policy.digest != config.policy:
         return None

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -35,8 +35,6 @@ _SCORES_AT_FINISH_S = 30.0
 _SCORES_AT_MAX_ROUNDS_S = 5.0
 """The same at `--max-rounds`. It is shorter, because the others may continue without scoring that round."""
 
-T = TypeVar("T")
-
 
 class Stopping:
     """Runs a node's stages so that a request to stop can interrupt them, and then carries out the clean stop."""
@@ -53,7 +51,7 @@ class Stopping:
         """Request a clean stop."""
         self._stop_requested.set()
 
-    async def unless_stopped(self, work: Coroutine[Any, Any, T], *watchers: asyncio.Task[NoReturn]) -> T | None:
+    async def unless_stopped[T](self, work: Coroutine[Any, Any, T], *watchers: asyncio.Task[NoReturn]) -> T | None:
         """Return the result of `work`, or None if a stop is requested first.
 
         The errors of `watchers` are raised too.

@@ -131,7 +131,7 @@ class EvidenceExchange:
                     answer = self._answer_challenge(reply, TreeHead.read(head))
                     if answer is not None:
                         await stream.send(answer)
-        except (StreamLostError, ProtocolError, TimeoutError):
+        except StreamLostError, ProtocolError, TimeoutError:
             return  # No retry is needed, because the next round's head covers everything that this one does.
 
     def _answer_challenge(self, challenge: wire.ProveHead, head: TreeHead) -> wire.HeadProof | wire.HeadIsLost | None:
@@ -261,7 +261,7 @@ class EvidenceExchange:
         try:
             async with asyncio.timeout(CALL_LIMIT_S):
                 answer = await stream.receive(wire.HeadProof | wire.HeadIsLost, MAX_PROOF_BYTES)
-        except (TimeoutError, StreamLostError):
+        except TimeoutError, StreamLostError:
             # The head is signed, so it binds its author even if the proof is withheld.
             self._notary.keep_unproven(request.head)
             return

@@ -141,7 +141,7 @@ class ScoreSharing:
                 if answer == ASK_LATER:
                     await asyncio.sleep(_RETRY_S)
                     await self._exchange(peer)
-        except (StreamLostError, TimeoutError):
+        except StreamLostError, TimeoutError:
             return  # The peer is gone or too old, and the next exchange is with another.
         except ProtocolError as error:
             self._report_fault(peer, str(error))

@@ -102,7 +102,7 @@ class MetricsProcess:
                         self._send(Answer(self._record(message)))
                     case Say(text):
                         self._note(printable(text))
-        except (ModelError, msgspec.DecodeError):
+        except ModelError, msgspec.DecodeError:
             pass  # The process has broken the protocol, and is killed below.
         finally:
             self._control.close()

@@ -59,7 +59,7 @@ class Trackio:
 
         try:
             answer = msgspec.json.decode(response, type=_Answer)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             raise WebRefusedError("it does not answer as Trackio does") from None
         if answer.error is not None:
             raise WebRefusedError(f"Trackio says: {answer.error[:200]}")

@@ -109,7 +109,7 @@ class Wandb:
 
         try:
             answer = msgspec.json.decode(response, type=_Answer)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             raise WebRefusedError("it does not answer as Weights & Biases does") from None
         if answer.data is None or answer.data.upsert_bucket is None:
             message = answer.errors[0].message if answer.errors else "no run was made"

@@ -438,7 +438,7 @@ class SpotCheckCoordinator:
         try:
             async with asyncio.timeout(TRANSFER_LIMIT_S + allowed_rounds * training.longest_round_s):
                 answer = await self._ask_cosines(sample, checker, request, texts.keys(), [rows[row] for row in order])
-        except (StreamLostError, ProtocolError, TimeoutError):
+        except StreamLostError, ProtocolError, TimeoutError:
             return []
         if answer is None or not _are_valid_cosines(answer, len(rows), len(texts)):
             return []

@@ -138,7 +138,7 @@ def find_decay_only_peers(
         x_n = codec.decode(data, weights_n.size)
         return float(x_n @ weights_n) >= _DECAY_COSINE * math.sqrt(sum_of_squares(x_n) * sum_of_squares(weights_n))
 
-    suspects = {peer for peer, chunks in parts.items() if all(map(is_decay, chunks, weights))}
+    suspects = {peer for peer, chunks in parts.items() if all(map(is_decay, chunks, weights, strict=False))}
     return suspects if 2 * len(suspects) < len(parts) else set()
 
 

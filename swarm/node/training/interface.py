@@ -39,7 +39,7 @@ class Trainer(Protocol):
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         """Start training for the round after `head`, and return the future update. Call `release` first.
 
         The head may be released after this call, so a trainer that reads the base later must pin it.

@@ -171,7 +171,7 @@ class NodeEnd:
         private: PrivacySettings | None = None,
         *,
         declares_optimizer: bool = False,
-    ) -> "NodeEnd":
+    ) -> NodeEnd:
         """Take over the socket `control_fd`, and send the trainer the charter."""
         max_report_bytes = BUDGET_BYTES if declares_optimizer else messages.MAX_REPORT_BYTES
         control = ControlSocket(inherited_socket(control_fd), max_report_bytes)
@@ -277,7 +277,7 @@ class NodeEnd:
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         """Send the trainer the base of `head` in the background, and return the future update."""
         self._round = head.round + 1
         self._update = asyncio.get_running_loop().create_future()

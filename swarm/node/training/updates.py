@@ -50,7 +50,7 @@ class _RequestedUpdate:
     """An update that the trainer was asked for."""
 
     round: int
-    future: "asyncio.Future[Update]"
+    future: asyncio.Future[Update]
 
 
 class UpdateTracker:
@@ -280,7 +280,7 @@ class UpdateTracker:
 
     # --- ending a round -----------------------------------------------------------------------------------------------
 
-    async def collect_offer(self, offer_task: "asyncio.Future[Offer]", submitted: Offer | None) -> Offer | None:
+    async def collect_offer(self, offer_task: asyncio.Future[Offer], submitted: Offer | None) -> Offer | None:
         """Return the offer that was made for the round that is now over, or None if the trainer delivered none.
 
         The caller may cancel `offer_task` right afterwards, because this waits until no vector addition is half done.

@@ -12,8 +12,7 @@ assert sys.platform != "win32"
 MEMORY_NAME = "memory"
 """What an error message calls the place of private and shared pages."""
 _MFD_CLOEXEC = 1
-_NO_RESERVE = 0x4000 if sys.platform == "linux" else 0
-"""MAP_NORESERVE, which Python names from 3.13 on."""
+_NO_RESERVE = mmap.MAP_NORESERVE if sys.platform == "linux" else 0
 
 
 def make_shared_fd() -> int:

@@ -5,7 +5,6 @@ import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import pywintypes
 import winerror
@@ -15,7 +14,6 @@ from swarm.platform.errors import FileHeldError
 
 assert sys.platform == "win32"
 
-T = TypeVar("T")
 
 HELD_LIMIT_S = 5.0
 _FIRST_PAUSE_S = 0.01
@@ -44,7 +42,7 @@ def os_errors(path: Path | str | None = None) -> Generator[None]:
         raise OSError(0, error.strerror.rstrip("."), name, error.winerror) from None
 
 
-def retry_while_held(action: Callable[[], T], path: Path | str) -> T:
+def retry_while_held[T](action: Callable[[], T], path: Path | str) -> T:
     """Repeat an action while another program holds its file, as virus scanners briefly do with every new one.
 
     Raises:

@@ -58,7 +58,7 @@ class Secrets:
     """The seed of stochastic rounding. It is never sent, because it would reveal the digits that were rounded away."""
 
     @classmethod
-    def fresh(cls, random: Random) -> "Secrets":
+    def fresh(cls, random: Random) -> Secrets:
         """Draw new secrets."""
         private = X25519PrivateKey.from_private_bytes(random(KEY_BYTES))
         return cls(private, seed=random(SEED_BYTES), rounding=random(SEED_BYTES))

@@ -14,13 +14,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import chain, zip_longest
-from typing import TypeVar
 
 from swarm.chain.roster import Roster
 from swarm.reduce.grouping import count_members
 from swarm.reduce.plan import ReducePlan
 
-_T = TypeVar("_T")
 _COORDINATORS = 3
 """The number of owners that may coordinate, one after the other."""
 
@@ -226,6 +224,6 @@ class Dropouts:
         return dispensable[dropped] or disputing_peers[dropped]
 
 
-def _rotated(items: list[_T], turn: int) -> list[_T]:
+def _rotated[T](items: list[T], turn: int) -> list[T]:
     start = turn % len(items)
     return items[start:] + items[:start]

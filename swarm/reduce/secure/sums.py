@@ -55,7 +55,7 @@ class MaskedLane(AuditedStream):
         self._remote_index = remote_index
         self._on_heard = on_heard
 
-    def __enter__(self) -> "MaskedLane":
+    def __enter__(self) -> MaskedLane:
         self._outbox = self._driver.outboxes.open(self._remote_index)
         self._statement_task = asyncio.create_task(self._send_statements())
         return self

@@ -305,7 +305,7 @@ class Forming:
             status = await ctx.peer.caller.ask(
                 peer, ctx.status_request(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
             )
-        except (StreamLostError, ProtocolError):
+        except StreamLostError, ProtocolError:
             self._missed_probes[peer] = self._missed_probes.get(peer, 0) + 1
             return
 
@@ -327,7 +327,7 @@ class Forming:
                     self.promises[witness] = promise
                     self._ctx.followers.changed.fire()
                 return
-            except (StreamLostError, ProtocolError):
+            except StreamLostError, ProtocolError:
                 await asyncio.sleep(_PROBE_EVERY_S)
 
     # --- reports ------------------------------------------------------------------------------------------------------

@@ -124,7 +124,7 @@ class FrameCache:
         expected = wire.PassedIs | wire.Missing
         try:
             answer = await self._caller.ask(holder, wire.GetPassed(digest), expected, max_bytes + wire.KIB, limit_s)
-        except (StreamLostError, ProtocolError):
+        except StreamLostError, ProtocolError:
             return
         if isinstance(answer, wire.Missing):
             return

@@ -227,7 +227,7 @@ class Leader:
         try:
             async with asyncio.timeout(ctx.ceiling_s(Phase.JOIN)):
                 return await self._adopt_value(earlier_vote, follower_peers)
-        except (StreamLostError, TimeoutError):
+        except StreamLostError, TimeoutError:
             return None
 
     async def _adopt_value(self, earlier_vote: wire.Accepted, follower_peers: list[PeerId]) -> Candidate:

@@ -11,7 +11,7 @@ leader sends heartbeats whenever it has nothing else to send. A leader can there
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Literal
 
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -29,7 +29,6 @@ from swarm.round.timing.due import update_grace_s
 from swarm.round.timing.empty_records import NOT_NEEDED, postpone_record
 from swarm.sovereignty.permit import Permit
 
-F = TypeVar("F", bound=wire.Frame)
 _HEARTBEATS_MISSED = 8
 """Where heartbeats are rare, a leader counts as silent after this many are missed."""
 
@@ -93,7 +92,7 @@ class LeaderConnection:
         self._awaited = message
         self._deadline_s = deadline_s
 
-    async def receive_if(self, kind: type[F]) -> F | None:
+    async def receive_if[F: wire.Frame](self, kind: type[F]) -> F | None:
         """Wait for the leader's next message, and return it if it is of this kind. Otherwise keep it for a later call.
 
         Raises:

@@ -55,7 +55,7 @@ class EarlyStep:
     The proposal nearly always names the same results, so the round waits for one outer step instead of two in a row.
     """
 
-    def __init__(self, replica: Replica, reduction: Reduction, reducing: "asyncio.Task[None]") -> None:
+    def __init__(self, replica: Replica, reduction: Reduction, reducing: asyncio.Task[None]) -> None:
         """Start the step in the background, as soon as the task `reducing` has ended."""
         self._replica = replica
         self._reduction = reduction
@@ -75,7 +75,7 @@ class EarlyStep:
     def cancel(self) -> None:
         self._task.cancel()
 
-    async def _compute(self, reducing: "asyncio.Task[None]") -> ComputedState | None:
+    async def _compute(self, reducing: asyncio.Task[None]) -> ComputedState | None:
         await asyncio.wait([reducing])
         own_results = self._reduction.results
         if not own_results.are_complete:

@@ -133,7 +133,7 @@ class EvidenceExchange:
                 store = self._replica.store
                 evidence = store.load_evidence(name) or b""
                 self._served = (name, evidence, prove_forgery(self._replica.run, store.load_record, evidence))
-            except (ProtocolError, StateError):
+            except ProtocolError, StateError:
                 return None  # it is about a fork, is not written yet, or was moved away
         _, evidence, forgery = self._served
         return evidence, forgery

@@ -26,7 +26,6 @@ because a rollback may undo that record. This peer's joins then carry the proof 
 
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import TypeVar
 
 import msgspec
 
@@ -48,7 +47,6 @@ from swarm.reduce.inspector import describe_proven_fault
 from swarm.telemetry import warnings
 from swarm.versioning import serialization
 
-T = TypeVar("T")
 _MAX_SUSPECTS = 256
 _WITHHOLDING_GROWTH = 4
 """Each time that an owner does not show a mean's inputs, it loses its chunks for this many times as long."""
@@ -318,7 +316,7 @@ def _still_counting(penalties: Mapping[PeerId, _Penalty], open_round: int) -> di
     }
 
 
-def _make_room(by_owner: dict[PeerId, T], owner: PeerId) -> None:
+def _make_room[T](by_owner: dict[PeerId, T], owner: PeerId) -> None:
     """Drop the oldest entry if one for this owner would exceed the limit."""
     if owner not in by_owner and len(by_owner) >= _MAX_SUSPECTS:
         del by_owner[next(iter(by_owner))]

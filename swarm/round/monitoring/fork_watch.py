@@ -135,7 +135,7 @@ class ForkWatch:
         try:
             async with asyncio.timeout(_SEARCH_LIMIT_S):
                 record = await self._fetch_first_differing(peer, differing_round)
-        except (StreamLostError, ProtocolError, TimeoutError):
+        except StreamLostError, ProtocolError, TimeoutError:
             return  # a true claim will come again
         finally:
             self._searched_peers.discard(peer)
@@ -237,7 +237,7 @@ class ForkWatch:
             return
         try:
             evidence = decode_evidence(self._replica.store.load_evidence(name) or b"")
-        except (ProtocolError, StateError):
+        except ProtocolError, StateError:
             return  # the file is not written yet, or the operator has moved it
 
         # A peer that lacks the round would adopt whichever record came first. It gets both once it has caught up.

@@ -51,7 +51,7 @@ def find_halt(store: Store, term: int) -> tuple[str, HaltMarker] | None:
             continue
         try:
             marker = msgspec.json.decode(data, type=HaltMarker)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             raise StateError(
                 f"evidence/{name}.halt in the state folder is corrupted: this peer was halted because of "
                 f"evidence/{name}. If the founders have repaired the run, move both files away"

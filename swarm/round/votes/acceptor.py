@@ -52,7 +52,7 @@ class AcceptorState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     round: int
     promised: Ballot | None = None
     accepted: Accepted | None = None
-    before: "AcceptorState | None" = None
+    before: AcceptorState | None = None
     """The state of the previous round, if this peer took part in it."""
     endorsed: LastEndorsement | None = None
 
@@ -61,7 +61,7 @@ class AcceptorState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The highest term in which this peer has made a promise."""
         return 0 if self.promised is None else self.promised.term
 
-    def of(self, round_number: int) -> "AcceptorState | None":
+    def of(self, round_number: int) -> AcceptorState | None:
         """Return the state of one round, or None if it is not kept."""
         if self.round == round_number:
             return self

@@ -4,8 +4,6 @@ A witness answers only about the round after its last record. If it has missed r
 again. If it is already past the leader's round, it sends the record that the leader has missed.
 """
 
-from typing import TypeVar
-
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -13,8 +11,6 @@ from swarm.round.attempts.joining import check_accepted
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.replica import Replica
 from swarm.storage.stored_chain import load_restarts
-
-A = TypeVar("A", wire.PromiseIs, wire.CastEndorsement, wire.CastVote)
 
 
 async def ask_promise(local: LocalPeer, replica: Replica, witness: PeerId, ballot: wire.Ballot) -> wire.Promise | None:
@@ -65,7 +61,7 @@ async def ask_signature(
     return signed
 
 
-async def _ask(
+async def _ask[A: (wire.PromiseIs, wire.CastEndorsement, wire.CastVote)](
     local: LocalPeer, replica: Replica, witness: PeerId, question: wire.Frame, expected: type[A]
 ) -> A | None:
     """Ask a witness, sending it any records that it lacks. Return None if it answers with the open round's record."""

@@ -59,7 +59,7 @@ class Patterns:
                     self._by_exact_path[path].append(pattern)
                     self._by_normalised_path[normalise_name(path)].append(pattern)
 
-    def assign(self, names: Iterable[str]) -> "PatternMatches":
+    def assign(self, names: Iterable[str]) -> PatternMatches:
         """Find the patterns that match each name. Patterns without wildcards add nothing to the time per name."""
         names = list(names)
         spelling_counts = Counter(normalise_name(path) for path in _with_folders(names))

@@ -230,7 +230,9 @@ def round_and_mask(
     return encode(error_N, _ERROR_BLOCK, _ERROR_LIMIT, error_bits, error_codes_N, None)
 
 
-def decode_sum(sums_N: _Bytes | _Uint16Vector, block: int, steps_K: Vector, zero: float, out_N: Vector) -> None:
+def decode_sum(
+    sums_N: npt.NDArray[np.unsignedinteger], block: int, steps_K: Vector, zero: float, out_N: Vector
+) -> None:
     """Write (sum - zero) * step to `out_N`."""
     np.copyto(out_N, sums_N)
     out_N -= np.float32(zero)

@@ -20,7 +20,6 @@ from typing import Any
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.identity.key import Identity
-from tests.archives import DATA_FILTER
 from tests.processes.credentials import PeerCredentials
 
 RELEASES = Path(__file__).parent
@@ -39,7 +38,7 @@ SUFFIX = ".tar.xz"
 def unpack(commit: str, into: Path) -> Path:
     """Unpack the files of a release below `into`, and return the folder that holds them."""
     with tarfile.open(RELEASES / f"{commit}{SUFFIX}") as archive:
-        archive.extractall(into, **DATA_FILTER)
+        archive.extractall(into, filter="data")
     return into / "fixture"
 
 

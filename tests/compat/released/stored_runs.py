@@ -31,7 +31,6 @@ from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.archives import DATA_FILTER
 from tests.processes.commands import Peer, RunningCommand, wait_for_bootstrap
 from tests.processes.conftest import LOOPBACK
 
@@ -76,10 +75,10 @@ class StoredRun:
         self.export_format = "peft" if self.kind == "adapter" else "hf"
 
     @classmethod
-    def unpack(cls, name: str, into: Path) -> "StoredRun":
+    def unpack(cls, name: str, into: Path) -> StoredRun:
         """Unpacks a run below `into`, with absolute links as the release made them."""
         with tarfile.open(RUNS / f"{name}{SUFFIX}") as archive:
-            archive.extractall(into, **DATA_FILTER)
+            archive.extractall(into, filter="data")
         folder = into / name.partition("-")[2]
         relink(folder, Path.resolve)
         return cls(folder)

@@ -59,7 +59,11 @@ def includes(document: Any, earlier: Any) -> bool:
             key in document and includes(document[key], earlier[key]) for key in earlier
         )
     if isinstance(earlier, list):
-        return isinstance(document, list) and len(document) == len(earlier) and all(map(includes, document, earlier))
+        return (
+            isinstance(document, list)
+            and len(document) == len(earlier)
+            and all(map(includes, document, earlier, strict=True))
+        )
     return document == earlier
 
 

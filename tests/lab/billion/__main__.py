@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -52,8 +52,6 @@ tokens = torch.arange(8)[None]
 with torch.no_grad():
     print(model.num_parameters(), model(tokens, labels=tokens).loss.item())
 """
-
-R = TypeVar("R", bound=RunningCommand)
 
 
 def config_of(parameters: float) -> dict[str, object]:
@@ -150,7 +148,7 @@ class Lab:
         self._peers.append(self._watch(command, Peer(self._folder / command, *argv, *more, subcommand=command)))
         return self._peers[-1]
 
-    def _watch(self, name: str, running: R) -> R:
+    def _watch[R: RunningCommand](self, name: str, running: R) -> R:
         self._stack.callback(running.kill)
         self.watches[name] = Watch(running.pid, self._stage)
         self._stack.callback(self.watches[name].end)

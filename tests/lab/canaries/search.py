@@ -137,7 +137,7 @@ def _inflate(data: bytes, at: int) -> bytes:
     return bytes(plain)
 
 
-def _until_fault(stream: "zlib._Decompress", piece: memoryview) -> bytes:
+def _until_fault(stream: zlib._Decompress, piece: memoryview) -> bytes:
     """The content of a faulty piece before the fault. zlib keeps it back if it gets the whole piece at once."""
     plain = bytearray()
     try:

@@ -21,7 +21,7 @@ class Cable(AbstractContextManager["Cable"]):
     def __init__(self) -> None:
         self._holders: dict[str, subprocess.Popen[bytes]] = {}
 
-    def __enter__(self) -> "Cable":
+    def __enter__(self) -> Cable:
         for name in (*HOSTS, _MIDDLE):
             self._holders[name] = subprocess.Popen(
                 ["unshare", "--net", "sh", "-c", "echo; exec sleep infinity"],

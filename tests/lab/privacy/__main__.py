@@ -100,7 +100,10 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         if tuned.spent:
             terms = tuned.spent[0]
             row |= {"budget": epsilon, "noise_multiplier": terms.noise_multiplier, "max_grad_norm": terms.max_grad_norm}
-            row |= {"accountant": terms.accountant, "spent": list(map(compare_epsilons, tuned.spent, study.rates))}
+            row |= {
+                "accountant": terms.accountant,
+                "spent": list(map(compare_epsilons, tuned.spent, study.rates, strict=False)),
+            }
         rows.append(row | study.loss(tuned.base_N, held_out) | {"errors_of_secure_means": tuned.errors})
     print(rows[-1])
     return {

@@ -85,7 +85,7 @@ class Study:
             draw = PoissonSampler(examples, rate, Keystream()).draw
             return lambda: per_sample.set_gradient(per_sample.clipped_sum(draw(), 1e30) / training.batch_size)
 
-        return Tuned(*self._rounds(training, list(map(gradient_of, self.members, self.rates))), [])
+        return Tuned(*self._rounds(training, list(map(gradient_of, self.members, self.rates, strict=True))), [])
 
     def privately(self, budget: Budget) -> Tuned:
         training, _ = private_hyperparameters(self.charter.training)

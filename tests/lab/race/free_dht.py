@@ -8,6 +8,9 @@ import hashlib
 from pathlib import Path
 from typing import Any
 
+import benchmarks.hivemind_patches  # noqa: F401
+
+# isort: split
 import hivemind
 import msgspec
 from hivemind.utils import ValueWithExpiration, get_dht_time

@@ -13,6 +13,9 @@ import warnings
 from functools import partial
 from typing import Any, Literal
 
+import benchmarks.hivemind_patches  # noqa: F401
+
+# isort: split
 import hivemind
 import msgspec
 import torch

@@ -179,7 +179,7 @@ class Browser:
         try:
             os.write(self._commands, json.dumps({"id": 0, "method": "Browser.close"}).encode() + b"\0")
             self._process.wait(_CLOSE_LIMIT_S)  # all its processes are gone then, and nobody writes to the profile
-        except (subprocess.TimeoutExpired, BrokenPipeError):
+        except subprocess.TimeoutExpired, BrokenPipeError:
             self._process.kill()
             self._process.wait()
         os.close(self._commands)

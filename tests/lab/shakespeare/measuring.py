@@ -4,7 +4,7 @@ import multiprocessing
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -17,7 +17,6 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from benchmarks.workers import process_group
 from tests.lab.shakespeare.task import PEERS, Task, new_model
 
-_Result = TypeVar("_Result")
 FORK = multiprocessing.get_context("fork")
 """Ranks inherit the imports of torch and transformers, so their CPU time has none."""
 _BARRIER = FORK.Barrier(PEERS)
@@ -69,7 +68,7 @@ def _loopback_bytes() -> int:
     return psutil.net_io_counters(pernic=True)["lo"].bytes_sent
 
 
-def run_ranks(train_rank: Callable[[int], _Result]) -> list[_Result]:
+def run_ranks[Result](train_rank: Callable[[int], Result]) -> list[Result]:
     """Call a function with each rank, in four processes at once. Return their results, or raise the first error."""
     futures = [_RANKS.submit(train_rank, rank) for rank in range(PEERS)]
     for future in as_completed(futures):

@@ -11,6 +11,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import benchmarks.hivemind_patches  # noqa: F401
+
+# isort: split
 import hivemind
 import msgspec
 import numpy as np

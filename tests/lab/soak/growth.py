@@ -62,7 +62,7 @@ def usage(pid: int) -> Usage | None:
     try:
         rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
         descriptors = len(os.listdir(f"/proc/{pid}/fd"))
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     fields = [line.split() for line in rollup.splitlines()[1:]]
     memory_kib = sum(int(columns[1]) for columns in fields if columns[0] in ("Anonymous:", "Swap:"))

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from subprocess import PIPE, STDOUT
-from typing import TypeVar
 
 import psutil
 
@@ -16,8 +15,6 @@ from swarm.events.tail import LOG_NAME, Tail, older
 from swarm.node.reporting.event_log import MAX_BYTES
 from tests.lab.windows.wine import LIMIT_S
 from tests.processes.commands import ENVIRONMENT, wait_for
-
-E = TypeVar("E", bound=events.Event)
 
 _POLL_INTERVAL_S = 0.3
 _COMMAND_END_LIMIT_S = 180.0
@@ -62,7 +59,7 @@ class Machine:
     def has_rotated_log(self) -> bool:
         return older(self.state / LOG_NAME).exists()
 
-    def events_of(self, kind: type[E]) -> list[E]:
+    def events_of[E: events.Event](self, kind: type[E]) -> list[E]:
         """Return the events of one kind since the first start."""
         while True:
             # A killed peer may have left a line unfinished.

@@ -110,7 +110,7 @@ def resume(peer: Machine) -> dict[str, Any]:
     }
 
 
-def kill_repeatedly(run: "MixedRun", count: int, seed: int) -> list[dict[str, Any]]:
+def kill_repeatedly(run: MixedRun, count: int, seed: int) -> list[dict[str, Any]]:
     """Kill a training peer at random moments of a round. After each, wait until its update counts again."""
     peer = run.killed
     chance = random.Random(seed)

@@ -62,14 +62,14 @@ class Wine:
 
         # pip would evaluate the dependencies' markers for Linux, so uv lists the packages.
         pins = self.folder / "pins.txt"
-        target = ["--python-platform", "windows", "--python-version", "3.11", "--constraint", ROOT / "constraints.txt"]
+        target = ["--python-platform", "windows", "--python-version", "3.14", "--constraint", ROOT / "constraints.txt"]
         resolve = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", *target, "--output-file", pins]
         tools = "\n".join(("uv", *_TEST_TOOLS))
         subprocess.run([*resolve, ROOT / "pyproject.toml", "-"], input=tools, text=True, check=True)
 
         download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "--dest", self._downloads]
         formats = ["--only-binary", ":all:", "--no-binary", ",".join(_WITHOUT_WHEELS)]
-        platform = ["--platform", "win_amd64", "--python-version", "3.11"]
+        platform = ["--platform", "win_amd64", "--python-version", "3.14"]
         subprocess.run([*download, *formats, *platform, "--requirement", pins], check=True)
 
     @contextmanager
@@ -85,7 +85,7 @@ class Wine:
             yield
 
     @contextmanager
-    def second_machine(self) -> Iterator["Wine"]:
+    def second_machine(self) -> Iterator[Wine]:
         """Boot the same drive under a server of its own, which can restart without ending this machine's programs."""
         second = Wine(self.folder, "second-prefix")
         shutil.rmtree(second._prefix, ignore_errors=True)

@@ -21,10 +21,10 @@ class StrictStore(ChunkStore):
     forgotten = 0
     """How many versions were garbage collected without `release`. Their slots stay in use."""
 
-    def forget(self, table: "array[int]") -> None:
+    def forget(self, table: array[int]) -> None:
         self.forgotten += 1
 
-    def _drop_references(self, table: "array[int]") -> None:
+    def _drop_references(self, table: array[int]) -> None:
         already_spare = len(self._spare)
         super()._drop_references(table)
         for slot in self._spare[already_spare:]:

@@ -61,7 +61,7 @@ def refuse_first_attempt(sim: Simulation, number: int, method: str, monkeypatch:
     monkeypatch.setattr(Acceptor, method, refuse)
 
 
-def hold_first_commit(monkeypatch: pytest.MonkeyPatch) -> "asyncio.Future[Candidate]":
+def hold_first_commit(monkeypatch: pytest.MonkeyPatch) -> asyncio.Future[Candidate]:
     """Stop the first leader that has a quorum of votes before it tells anybody. The future gets its decided value."""
     decided: asyncio.Future[Candidate] = asyncio.get_running_loop().create_future()
     real_commit = Leader.commit

@@ -30,7 +30,7 @@ PROMPT_S = 15.0
 """Enough for a round in which a peer has to be probed. The owners' last deadline is more than twice as long."""
 
 
-def catch(run: GroupedRun, phase: Phase, role: Role, strike: Callable[[Victim], None]) -> "asyncio.Future[Victim]":
+def catch(run: GroupedRun, phase: Phase, role: Role, strike: Callable[[Victim], None]) -> asyncio.Future[Victim]:
     """Strike the first peer with this role in this phase, and return it in a future."""
     caught: asyncio.Future[Victim] = asyncio.get_running_loop().create_future()
 

@@ -49,7 +49,7 @@ Layout = Literal["strided", "contiguous"]
 class MarkingTrainer(FakeTrainer):
     """A trainer whose batches mark their elements, and which follows new bases as `SwarmOptimizer` does."""
 
-    def __init__(self, sim: "SecureSimulation", number: int, seconds: Callable[[], float]) -> None:
+    def __init__(self, sim: SecureSimulation, number: int, seconds: Callable[[], float]) -> None:
         super().__init__(number, seconds)
         self._next_batch = sim.next_batch
         self._number = number
@@ -60,7 +60,7 @@ class MarkingTrainer(FakeTrainer):
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         if keeps_steps and self._round:
             self._steps.follow(head.base_N[:].copy(), self._fragments.changed(self._round, head.round))
         else:

@@ -58,7 +58,7 @@ TIMED = ROUND_STEPS * STEP_S
 class OverlappingTrainer:
     """A trainer that never stops stepping, and otherwise behaves like `SwarmOptimizer`."""
 
-    def __init__(self, sim: "OverlapSimulation", number: int, step_s: Callable[[], float]) -> None:
+    def __init__(self, sim: OverlapSimulation, number: int, step_s: Callable[[], float]) -> None:
         self._sim = sim
         self._number = number
         self._fragments = sim.run_info.fragments
@@ -106,7 +106,7 @@ class OverlappingTrainer:
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         base_N = head.base_N[:].copy()
         if keeps_steps and self._round:
             self._inner_steps.follow(base_N, self._fragments.changed(self._round, head.round))

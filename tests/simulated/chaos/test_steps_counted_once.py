@@ -55,7 +55,7 @@ ALL_WAYS_OF_TRAINING = pytest.mark.parametrize(
 class CountingTrainer:
     """A trainer whose i-th step adds 1 to element i. The count continues across restarts of its peer."""
 
-    def __init__(self, sim: "CountingSimulation", number: int, step_s: Callable[[], float]) -> None:
+    def __init__(self, sim: CountingSimulation, number: int, step_s: Callable[[], float]) -> None:
         self._sim = sim
         self._number = number
         self._step_s = step_s
@@ -97,7 +97,7 @@ class CountingTrainer:
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         if not keeps_steps:
             self._unsent_N[:] = 0
             self._steps_since_update = 0

@@ -29,7 +29,7 @@ async def start_run(monkeypatch: pytest.MonkeyPatch, speed_share: float) -> Simu
     class SteadyTrainer(FakeTrainer):
         """Trains for all the time that it is given."""
 
-        def begin(self, head: Head, seconds: float | None = None, **_flags: bool) -> "asyncio.Future[Update]":
+        def begin(self, head: Head, seconds: float | None = None, **_flags: bool) -> asyncio.Future[Update]:
             self._seconds = lambda: seconds or 0.0
             self._began_s = monotonic_s()
             self.is_prompt = True

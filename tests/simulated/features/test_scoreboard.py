@@ -218,7 +218,7 @@ async def test_stopping_peers_wait_a_limited_time_for_the_last_scores(scoring_s:
         sim.kill(member.peer.number)
         return monotonic_s() - began_s
 
-    stopped_after_s = await asyncio.gather(*map(stop, members, (0.0, 0.0, scoring_s)))
+    stopped_after_s = await asyncio.gather(*map(stop, members, (0.0, 0.0, scoring_s), strict=False))
 
     assert max(stopped_after_s[:2]) <= 12.0
     for member in members[:2]:

@@ -73,7 +73,7 @@ class PacedTrainer:
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         """Train on a new head for `seconds`. With `keeps_steps`, the steps of a missed round count too."""
         assert self._task is None or self._task.done()
         self._head = head.pin()

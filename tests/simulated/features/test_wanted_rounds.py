@@ -28,7 +28,7 @@ class Loop(FakeTrainer):
     step_s = 0.01
     handed_over_s = 0.0
 
-    def begin(self, head: Head, seconds: float | None = None, **_flags: bool) -> "asyncio.Future[Update]":
+    def begin(self, head: Head, seconds: float | None = None, **_flags: bool) -> asyncio.Future[Update]:
         self._seconds = lambda: seconds or 0.0
         self.is_prompt = True
         self.overlaps_rounds = False

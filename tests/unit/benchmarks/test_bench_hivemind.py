@@ -3,6 +3,9 @@
 import asyncio
 from unittest.mock import Mock
 
+import benchmarks.hivemind_patches  # noqa: F401
+
+# isort: split
 from hivemind.averaging.control import AveragingStage, StepControl
 
 from benchmarks.engines.hivemind_baseline import HivemindWorker

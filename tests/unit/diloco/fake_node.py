@@ -178,7 +178,7 @@ class BackgroundScript:
     work: Callable[[], object]
     _error: list[BaseException] = field(default_factory=list)
 
-    def __enter__(self) -> "BackgroundScript":
+    def __enter__(self) -> BackgroundScript:
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
         return self

@@ -120,7 +120,7 @@ DAMAGED_FILES_BY_CAUSE = {
     "empty": b"",
     "it ends inside its header": build_file({"w": TWO_FLOATS})[:20],
     "no JSON object": build_file([TWO_FLOATS]),
-    "no JSON: maximum recursion": build_file(b"[" * 10**5),
+    "no JSON: .* while decoding a JSON array": build_file(b"[" * 10**5),
     "no JSON: 'utf-8'": build_file(b"\xff"),
     "w has no valid": build_file({"w": TWO_FLOATS | {"shape": [-1]}}),
     "v has no valid": build_file({"v": TWO_FLOATS | {"shape": [0, 2**62, 2**62], "data_offsets": [0, 0]}}, data=b""),

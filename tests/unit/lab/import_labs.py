@@ -48,7 +48,7 @@ def main() -> int:
     for name in sys.argv[1:]:
         try:
             check_module(name)
-        except (Exception, SystemExit):  # noqa: BLE001 - one run reports every broken module
+        except Exception, SystemExit:  # noqa: BLE001 - one run reports every broken module
             print(f"{name} does not import:\n{traceback.format_exc(limit=-2)}", file=sys.stderr)
             exit_code = 1
     return exit_code

@@ -18,6 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import benchmarks.hivemind_patches  # noqa: F401
+
+# isort: split
 import msgpack
 import pytest
 from hivemind.dht.node import DHTNode

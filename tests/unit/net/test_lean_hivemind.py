@@ -38,7 +38,10 @@ def test_modules_that_only_use_the_network_load_no_torch() -> None:
 @LONG
 @pytest.mark.parametrize(
     "first_line",
-    ["import hivemind, swarm.net.dht.node as ours", "import swarm.net.dht.node as ours, hivemind.optim"],
+    [
+        "import benchmarks.hivemind_patches, hivemind, swarm.net.dht.node as ours",
+        "import swarm.net.dht.node as ours, benchmarks.hivemind_patches, hivemind.optim",
+    ],
     ids=["hivemind first", "Tapestry first"],
 )
 def test_all_of_hivemind_works_in_the_same_process(first_line: str) -> None:

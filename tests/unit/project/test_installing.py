@@ -15,7 +15,7 @@ from packaging.version import Version
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.machine.torch_builds import TORCH
+from peers.machine.torch_builds import OLDEST_TORCH, TORCH
 from swarm.platform.memory import make_shared_fd
 from swarm.version import RELEASE, running_version, source_version
 from tests.long import LONG
@@ -27,8 +27,7 @@ PINS = {
     canonicalize_name(name): Version(version)
     for name, version in re.findall(r"^([\w.-]+)==([\w.]+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
 }
-NEWEST_TORCH = Version((ROOT / "tests/lab/cuda/requirements.txt").read_text().partition("torch==")[2])
-"""The release that `make newest` tests."""
+PINS["torch"] = Version(OLDEST_TORCH)  # constraints.txt leaves it out, because the version depends on the card
 USED_INTERNALS = (
     "torch",
     "transformers",
@@ -67,7 +66,7 @@ def test_libraries_whose_internals_we_use_are_bounded_to_the_tested_releases() -
     for name in USED_INTERNALS:
         tested = {PINS[name].minor}
         if name == "torch":
-            tested.update(range(PINS[name].minor, NEWEST_TORCH.minor + 1))
+            tested.update(range(PINS[name].minor, Version(TORCH).minor + 1))
         major = PINS[name].major
         # A high patch number finds a minor release also where the lower bound lies within it.
         releases = [PINS[name], *(Version(f"{major}.{minor}.999") for minor in range(100))]
@@ -75,10 +74,16 @@ def test_libraries_whose_internals_we_use_are_bounded_to_the_tested_releases() -
         assert Version(f"{major + 1}.0") not in allowed[name], name
 
 
-def test_all_places_name_one_version_of_torch() -> None:
-    assert PINS["torch"] == Version(TORCH)
-    for name in ("Makefile", "deploy/container/Containerfile"):
-        assert set(re.findall(r"torch==([\d.]+)", (ROOT / name).read_text())) == {TORCH}, name
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("deploy/container/Containerfile", TORCH),
+        ("tests/lab/cuda/requirements.txt", TORCH),
+        ("tests/oldest_torch.txt", OLDEST_TORCH),
+    ],
+)
+def test_files_name_the_version_of_torch_that_the_code_names(name: str, version: str) -> None:
+    assert set(re.findall(r"torch==([\d.]+)", (ROOT / name).read_text())) == {version}
 
 
 def test_make_and_pip_take_the_same_pythons() -> None:
@@ -87,7 +92,8 @@ def test_make_and_pip_take_the_same_pythons() -> None:
 
     makefile = (ROOT / "Makefile").read_text()
     assert f"(3, {oldest}) <= sys.version_info < (3, {too_new})" in makefile
-    assert f"Tapestry needs Python 3.{oldest} to 3.{too_new - 1}:" in makefile
+    assert f"Tapestry needs Python 3.{oldest} or 3.{too_new - 1}:" in makefile
+    assert (ROOT / ".python-version").read_text() == f"3.{oldest}\n"
 
 
 def test_shared_memory_works_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,7 @@ def list_descendants(pid: int) -> list[int]:
 def read_name(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
-    except (FileNotFoundError, ProcessLookupError):  # it has ended before the file was opened, or just after
+    except FileNotFoundError, ProcessLookupError:  # it has ended before the file was opened, or just after
         return ""
 
 

@@ -72,7 +72,7 @@ class ServingPeer:
             await self._server.give_state(stream, request, self.head)
         except ProtocolError as error:
             self.protocol_errors.append(str(error))
-        except (StreamLostError, TimeoutError):
+        except StreamLostError, TimeoutError:
             return
         finally:
             stream.close()

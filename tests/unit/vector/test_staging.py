@@ -15,8 +15,8 @@ def test_every_element_arrives_however_the_pieces_are_cut(piece_elements: int) -
     staging.download(zip(on_device, on_host, strict=True), piece_elements)
     staging.upload(zip(back_on_device, on_host, strict=True), piece_elements)
 
-    assert all(map(torch.equal, on_device, on_host))
-    assert all(map(torch.equal, on_device, back_on_device))
+    assert all(map(torch.equal, on_device, on_host, strict=True))
+    assert all(map(torch.equal, on_device, back_on_device, strict=True))
 
 
 def test_a_device_of_lower_precision_gets_rounded_weights() -> None:

@@ -30,7 +30,7 @@ _INITIAL_VALUES = {name: parse_value(css) for name, css in _INHERITED.items()}
 class Properties:
     """The values of an element's properties. One that is missing has its initial value."""
 
-    def __init__(self, declared: Mapping[str, Value], parent: "Properties | None") -> None:
+    def __init__(self, declared: Mapping[str, Value], parent: Properties | None) -> None:
         parent_values: dict[str, Value] = parent._values if parent else {}
         self._values: dict[str, Value] = {name: parent_values[name] for name in _INHERITED if name in parent_values}
         self.own: set[str] = set()

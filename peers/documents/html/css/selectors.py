@@ -48,7 +48,7 @@ def compile_selector(tokens: Value, namespaces: Mapping[str, str]) -> Selector |
     try:
         selectors: list[Any] = list(parser.parse(tokens, namespaces))
         (parsed,) = selectors
-    except (ValueError, RecursionError, AttributeError, StopIteration):  # the last two come from truncated selectors
+    except ValueError, RecursionError, AttributeError, StopIteration:  # the last two come from truncated selectors
         return None
     if parsed.pseudo_element not in (None, "before", "after", "marker"):
         return None

@@ -64,7 +64,7 @@ class Style:
     is_apart: bool = False
     """Whether an inline element keeps a distance from its neighbours, even without spaces."""
 
-    def with_colour_of_body(self) -> "Style":
+    def with_colour_of_body(self) -> Style:
         """Return the style from which a table inherits in quirks mode."""
         return dataclasses.replace(self, paint=self.paint._replace(colour=self.body_colour))
 

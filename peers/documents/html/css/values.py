@@ -174,7 +174,7 @@ def colour(token: Token, current: Colour) -> Colour | None:
         if isinstance(parsed, str):
             return current
         red, green, blue = (max(0.0, min(1.0, channel)) for channel in _srgb_channels(parsed))
-    except (ArithmeticError, ValueError):  # from absurd numbers
+    except ArithmeticError, ValueError:  # from absurd numbers
         return None
     return Colour(red, green, blue, parsed.alpha)
 

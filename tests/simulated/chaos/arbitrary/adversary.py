@@ -52,7 +52,7 @@ _LIE_BY_STATEMENT = {wire.Join: Lie.ALTER_JOINS, wire.Roster: Lie.ALTER_ROSTERS}
 class Twin(Simulation):
     """One node of a faulty peer. It is a simulation of its own, so that the swarm's has only honest peers."""
 
-    def __init__(self, adversary: "Adversary", number: int, index: int) -> None:
+    def __init__(self, adversary: Adversary, number: int, index: int) -> None:
         swarm = adversary.swarm
         super().__init__(swarm.charter, seed=index)
         self.run_info = swarm.run_info
@@ -65,10 +65,10 @@ class Twin(Simulation):
         self.index = index
         self.handler: StreamHandler | None = None
 
-    def transport_for(self, peer: SimPeer, *, dialable: bool) -> "_TwinTransport":
+    def transport_for(self, peer: SimPeer, *, dialable: bool) -> _TwinTransport:
         return _TwinTransport(self._adversary, self)
 
-    def dht_for(self, peer: SimPeer) -> "_TamperedDHT":
+    def dht_for(self, peer: SimPeer) -> _TamperedDHT:
         return _TamperedDHT(self._adversary.swarm.dht.of(peer.id), self._adversary.tamperer)
 
     @property
@@ -84,7 +84,7 @@ class Twin(Simulation):
 class _TwinTransport(MemoryTransport):
     """A twin's access to the network, which reaches only the peers that see this twin."""
 
-    def __init__(self, adversary: "Adversary", twin: Twin) -> None:
+    def __init__(self, adversary: Adversary, twin: Twin) -> None:
         super().__init__(adversary.swarm.network, id_of(twin.number))
         self._adversary = adversary
         self._twin = twin

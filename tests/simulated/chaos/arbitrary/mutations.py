@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
 from msgspec.structs import FieldInfo, replace
@@ -25,8 +25,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.exact_mean import data_digest
 from tests.simulated.swarm_helpers import frame_kind
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 _REMEMBERED = 12
 """How many recent values are kept of each field."""
@@ -44,7 +42,7 @@ def decode_any(data: bytes) -> wire.Frame | None:
         return None
     try:
         return wire.decode(data, _FRAME_TYPES[frame_kind(data)])
-    except (msgspec.DecodeError, ProtocolError, KeyError, UnicodeDecodeError):
+    except msgspec.DecodeError, ProtocolError, KeyError, UnicodeDecodeError:
         return None
 
 
@@ -96,7 +94,7 @@ class Mutator:
 
     # --- altering -----------------------------------------------------------------------------------------------------
 
-    def alter(self, struct: S, rng: random.Random) -> S:
+    def alter[S: msgspec.Struct](self, struct: S, rng: random.Random) -> S:
         """Return a frame or another structure with one change somewhere inside."""
         fields = _fields(type(struct))
         if not fields:

@@ -19,7 +19,6 @@ import numpy as np
 
 from swarm.round.votes.acceptor import AcceptorState
 from swarm.versioning import serialization
-from tests.archives import DATA_FILTER
 from tests.extensions import CAN_COMPILE, compile_into
 from tests.paths import ROOT
 from tests.simulated.chaos.disk import Disk
@@ -99,7 +98,7 @@ def sources_of(commit: str) -> Path:
     paths = ("swarm", "peers", "bootstrap", "benchmarks/*.py", "tests/*.py")
     archived = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True, check=True)
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as sources:
-        sources.extractall(folder, **DATA_FILTER)
+        sources.extractall(folder, filter="data")
     if CAN_COMPILE:
         for source in folder.glob("swarm/vector/*.c"):
             compile_into(source.parent, source, "-O1", "-ffp-contract=off")

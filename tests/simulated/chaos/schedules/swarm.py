@@ -21,7 +21,7 @@ from tests.faulty_owner import OwnerFault
 from tests.simulated.chaos.schedules.plan import WITNESS, Faults, Machine, Plan
 from tests.simulated.chaos.schedules.seeds import extend_digest
 from tests.simulated.chaos.secure_phases import CuttableNetwork
-from tests.simulated.consortium import Command, Consortium, T
+from tests.simulated.consortium import Command, Consortium
 from tests.simulated.steering import CheckKey, run_with_key
 from tests.simulated.swarm_helpers import id_of, ids_of
 from tests.simulation import CREATED_S, SimPeer, peer_identity
@@ -170,7 +170,7 @@ class Swarm(Consortium):
         """Whether any peer has taken a rollback or a recovery, which may abandon committed rounds."""
         return any(peer.store.load_restarts() for peer in self.peers.values())
 
-    async def visit(self, key: Identity, work: Command[T], check_key: CheckKey) -> T:
+    async def visit[T](self, key: Identity, work: Command[T], check_key: CheckKey) -> T:
         """Run a command under an identity of its own, since several may run at once. Its contact may die meanwhile."""
         contact = self.through
 

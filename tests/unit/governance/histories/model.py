@@ -23,7 +23,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Amendment:
-    previous: "Amendment | None"
+    previous: Amendment | None
     members: tuple[Member, ...]
     contact: str
     from_round: int
@@ -175,7 +175,7 @@ class State:
         is_next = (new.recoveries, new.changes_in_a_row) == (old.recoveries, old.changes_in_a_row + 1)
         return signer == old.key and is_next and not is_revoked
 
-    def after(self, documents: Iterable[Document]) -> "State":
+    def after(self, documents: Iterable[Document]) -> State:
         """Return the rules after those of the documents that are valid at their turn."""
         state = self
         for document in documents:

@@ -35,7 +35,7 @@ class Chain:
     def load_record(self, round_number: int) -> bytes | None:
         return self.records[round_number - 1] if round_number <= self.head else None
 
-    def with_record(self, documents: tuple[bytes, ...]) -> "Chain":
+    def with_record(self, documents: tuple[bytes, ...]) -> Chain:
         rules = apply_record_documents(self.rules[-1], documents, self.head + 1)
         value = Value(
             run_id=RUN.id,
@@ -54,7 +54,7 @@ class Chain:
         record = wire.encode(Record(wire.encode(value), ()))
         return Chain((*self.records, record), (*self.rules, rules))
 
-    def restarted(self, round_number: int, listed: tuple[str, ...]) -> "Chain":
+    def restarted(self, round_number: int, listed: tuple[str, ...]) -> Chain:
         return Chain(self.records[:round_number], self.rules[: round_number + 1], listed)
 
 

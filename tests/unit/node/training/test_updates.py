@@ -117,7 +117,7 @@ class FakeTrainer:
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps_steps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
+    ) -> asyncio.Future[Update]:
         command = f"begin round {head.round + 1}"
         if seconds is not None:
             command += f" for {seconds:.0f} s"
@@ -212,7 +212,7 @@ class Peer:
         residual_N[OLD_STEP] = 1
         await self.set_residual(residual_N)
 
-    async def begin_round(self, round_number: int, last_roster: Any = None) -> "asyncio.Task[Offer]":
+    async def begin_round(self, round_number: int, last_roster: Any = None) -> asyncio.Task[Offer]:
         """Begin a round, and return the task that waits for its offer."""
         self.tracker.begin_round(self.head_before(round_number), last_roster)
         pending_offer = asyncio.create_task(self.tracker.next_offer(self.head_before(round_number)))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from safetensors import safe_open
@@ -37,7 +37,6 @@ _TIMEOUT_S = 240
 Tensors = dict[str, Tensor]
 Rows = dict[str, tuple[int, int]]
 """A range of rows, as (start, stop), for each tensor's name. A scalar counts as one row."""
-T = TypeVar("T")
 
 
 def all_rows(tensors: Tensors) -> Rows:
@@ -81,7 +80,7 @@ class ScriptedGateway:
         (folder / "gateway.json").write_text(json.dumps(settings))
         (folder / "log").touch()
 
-    def wait_for(self, condition: Callable[[], T]) -> T:
+    def wait_for[T](self, condition: Callable[[], T]) -> T:
         """Return the first true result of `condition`. If none comes, fail with the end of the job's log."""
         deadline_s = time.monotonic() + _TIMEOUT_S
         while True:

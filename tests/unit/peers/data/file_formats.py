@@ -7,6 +7,7 @@ import io
 import json
 import lzma
 from collections.abc import Callable, Sequence
+from compression import zstd
 from functools import partial
 
 import pyarrow
@@ -14,7 +15,6 @@ import pyarrow.ipc
 import pyarrow.parquet
 
 from peers.data.formats.rows import documents
-from peers.documents import compressed
 
 GIT_LFS_POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:" + b"7" * 64 + b"\nsize 4096000\n"
 """What a clone holds in place of a large file until `git lfs pull` downloads it."""
@@ -25,7 +25,6 @@ WIKIPEDIA_EXTRACT = (
 )
 """Three articles as wikiextractor writes them. The second has only a title."""
 
-zstd = compressed._zstd()
 COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "": bytes,
     ".gz": gzip.compress,

@@ -78,7 +78,7 @@ class FakeCommands:
         self.stopped = threading.Event()
         self._second_region_began = threading.Event()
 
-    def __enter__(self) -> "FakeCommands":
+    def __enter__(self) -> FakeCommands:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -93,7 +93,8 @@ def test_pips_own_sources_come_first_then_pytorchs_index_and_then_the_default_bu
     monkeypatch.setattr(install_torch, "pip_install", pip_install)
 
     assert install_torch.install_build("cpu") == (failures < 3)
-    assert last_arguments == ["torch==2.13.0+cpu", "https://download.pytorch.org/whl/cpu", "torch"][: failures + 1]
+    attempts = ["torch==2.16.0+cpu", "https://download.pytorch.org/whl/cpu", "torch==2.16.0"]
+    assert last_arguments == attempts[: failures + 1]
 
 
 def test_detection_imports_only_the_packages_that_are_installed_before_it() -> None:

@@ -1,6 +1,6 @@
 """If a GPU does not start, `doctor` and `join` name the build of torch or the driver that would work.
 
-A *build* is a variant of torch's package, such as cu126 (for CUDA 12.6), cu130, rocm7.2, xpu or cpu. CUDA 13 needs
+A *build* is a variant of torch's package, such as cu126 (for CUDA 12.6), cu132, rocm7.2, xpu or cpu. CUDA 13 needs
 driver 580 and has dropped cards before the T4, and CUDA 12.6 has no code for the RTX 5090. The machines here consist of
 fake files and a simulated NVML, the library that queries NVIDIA's driver.
 """
@@ -54,7 +54,7 @@ COMPUTE_CAPABILITIES = {
 # The installed build, as its torch/version.py describes it.
 CPU = {}
 CUDA_12 = {"cuda": "12.6"}
-CUDA_13 = {"cuda": "13.0"}
+CUDA_13 = {"cuda": "13.2"}
 ROCM = {"hip": "7.2.53211"}
 XPU = {"xpu": "20250302"}
 
@@ -113,7 +113,7 @@ def machine(tmp_path: Path, nvml: SimulatedNvml, monkeypatch: pytest.MonkeyPatch
 
 def suggested_builds(finding: Finding) -> list[str]:
     """Return the builds for which the finding's remedy has a complete pip command."""
-    start = re.escape(f"`{sys.executable} -m pip install torch==2.13.0+")
+    start = re.escape(f"`{sys.executable} -m pip install torch==") + r"[\d.]+\+"
     return re.findall(rf"{start}([\w.]+) --index-url https://download\.pytorch\.org/whl/\1`", finding.remedy)
 
 
@@ -129,21 +129,21 @@ def suggested_builds(finding: Finding) -> list[str]:
         (["RTX 4090"], "535.261.03", CUDA_13, ["cu126"], ""),
         (["T4"], "525.60.13", CPU, ["cu126"], ""),
         # Card and driver are new, and only the build is wrong.
-        (["RTX 4090"], "580.65.06", CPU, ["cu130"], ""),
-        (["H100"], "595.45.04", ROCM, ["cu130"], ""),
-        (["RTX 5090"], "580.65.06", CUDA_12, ["cu130"], ""),
+        (["RTX 4090"], "580.65.06", CPU, ["cu132"], ""),
+        (["H100"], "595.45.04", ROCM, ["cu132"], ""),
+        (["RTX 5090"], "580.65.06", CUDA_12, ["cu132"], ""),
         # No build serves this card with this driver.
-        (["RTX 5090"], "570.86.16", CUDA_12, ["cu130"], "driver 580 or newer"),
+        (["RTX 5090"], "570.86.16", CUDA_12, ["cu132"], "driver 580 or newer"),
         (["RTX 5090"], "575.51.03", CUDA_13, [], "driver 580 or newer"),
         (["T4"], "515.43.04", CUDA_13, [], "driver 580 or newer"),
         (["GTX 1080"], "515.43.04", CUDA_13, ["cu126"], "driver 580 (under WSL2, in Windows), since 515 is too old"),
         (["GTX 1080"], "470.256.02", CUDA_13, [], "since 470 is too old; then let `tapestry doctor` name the build"),
         # Cards of different ages get a build that serves all, or else the old ones have to be hidden.
         (["RTX 4090", "GTX 1080"], "580.65.06", CUDA_13, ["cu126"], ""),
-        (["GTX 1080", "RTX 5090"], "580.65.06", CPU, ["cu130"], "`export CUDA_VISIBLE_DEVICES=GPU-1a`"),
+        (["GTX 1080", "RTX 5090"], "580.65.06", CPU, ["cu132"], "`export CUDA_VISIBLE_DEVICES=GPU-1a`"),
         (["GTX 1080", "T4", "RTX 5090"], "580.65.06", CUDA_13, [], "`export CUDA_VISIBLE_DEVICES=GPU-2a,GPU-1a`"),
         # No official build serves the card.
-        (["K80"], "510.47.03", CUDA_13, [], "no build of torch 2.13.0 has code for K80"),
+        (["K80"], "510.47.03", CUDA_13, [], "no build of torch has code for K80"),
         (["Orin"], "540.4.0", CUDA_13, [], "JetPack"),
         # Card, driver and build fit together, so the driver must be in a bad state.
         (["RTX 4090"], "580.65.06", CUDA_13, [], "restart the machine"),
@@ -319,8 +319,8 @@ def test_an_nvidia_card_without_a_driver_is_noticed(machine: FakeMachine) -> Non
 @pytest.mark.parametrize(
     ("cards", "fault", "status", "remedy"),
     [
-        ([NvmlCard(name="H100", capability=90), NvmlCard(name="L4")], SUCCESS, "the driver reports H100, L4", "+cu130"),
-        ([NvmlCard(name="L4", capability=None)], SUCCESS, "the driver reports L4", "+cu130"),
+        ([NvmlCard(name="H100", capability=90), NvmlCard(name="L4")], SUCCESS, "the driver reports H100, L4", "+cu132"),
+        ([NvmlCard(name="L4", capability=None)], SUCCESS, "the driver reports L4", "+cu132"),
         ([], DRIVER_NOT_LOADED, "driver fails (Driver Not Loaded)", "repair NVIDIA's driver"),
         ([], VERSION_MISMATCH, "version mismatch", "restart the machine"),
         ([], "crash", "the process that queries it has failed", "repair NVIDIA's driver"),
@@ -382,7 +382,7 @@ def test_environment_without_pip_gets_a_uv_command(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("swarm.runtime.install_commands.find_spec", lambda name: None)
     monkeypatch.setattr("sys.executable", "/my env/python")
 
-    assert torch_builds.command("cpu").startswith("uv pip install --python '/my env/python' torch==2.13.0+cpu ")
+    assert torch_builds.command("cpu").startswith("uv pip install --python '/my env/python' torch==2.16.0+cpu ")
 
 
 def publish_wheel(index: Path, name: str, version: str, file: str, dependency: str = "") -> None:
@@ -410,9 +410,9 @@ def publish_torch(index: Path, version: str, cudnn: str) -> None:
 @LONG
 def test_pip_really_replaces_a_build_of_the_same_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The suggested commands lead from PyPI's build to CUDA 12 and back, with real pip and stand-in wheels."""
-    publish_torch(tmp_path / "pypi", "2.13.0", cudnn="nvidia-cudnn-cu13")
+    publish_torch(tmp_path / "pypi", "2.16.0", cudnn="nvidia-cudnn-cu13")
     publish_torch(tmp_path / "cu126", "2.13.0+cu126", cudnn="nvidia-cudnn-cu12")
-    publish_torch(tmp_path / "cu130", "2.13.0+cu130", cudnn="nvidia-cudnn-cu13")
+    publish_torch(tmp_path / "cu132", "2.16.0+cu132", cudnn="nvidia-cudnn-cu13")
 
     # Make an empty environment that borrows this one's pip, and let the commands refer to it and to those indexes.
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "an env"], check=True)
@@ -428,7 +428,7 @@ def test_pip_really_replaces_a_build_of_the_same_version(tmp_path: Path, monkeyp
         subprocess.run(command, shell=True, env=without_user_settings, check=True, capture_output=True)
         return (site_packages / "torch/version").read_text(), (site_packages / "nvidia/cudnn").read_text()
 
-    from_pypi = f"'{sys.executable}' -m pip install torch==2.13.0 --index-url {tmp_path.as_uri()}/pypi"
-    assert install(from_pypi) == ("torch-2.13.0", "nvidia_cudnn_cu13-9")
+    from_pypi = f"'{sys.executable}' -m pip install torch==2.16.0 --index-url {tmp_path.as_uri()}/pypi"
+    assert install(from_pypi) == ("torch-2.16.0", "nvidia_cudnn_cu13-9")
     assert install(torch_builds.command("cu126")) == ("torch-2.13.0+cu126", "nvidia_cudnn_cu12-9")
-    assert install(torch_builds.command("cu130")) == ("torch-2.13.0+cu130", "nvidia_cudnn_cu13-9")
+    assert install(torch_builds.command("cu132")) == ("torch-2.16.0+cu132", "nvidia_cudnn_cu13-9")

@@ -64,7 +64,7 @@ def test_an_nvidia_card_trains(adapters: list[DisplayAdapter], pc: WindowsPc, tm
     assert find(root=tmp_path, built_for=CUDA_BUILD, attempt=lambda _: STARTED) == CARD
 
 
-@pytest.mark.parametrize(("capability", "build"), [(86, "cu130"), (61, "cu126")])
+@pytest.mark.parametrize(("capability", "build"), [(86, "cu132"), (61, "cu126")])
 def test_a_card_with_pypis_torch_is_refused_with_the_right_build(
     capability: int, build: str, nvml: SimulatedNvml, tmp_path: Path
 ) -> None:

@@ -261,7 +261,7 @@ def test_compiled_varlen_attention_makes_one_forward_pass_and_the_same_gradients
         actual = gradients_with(compiled_attend)
 
     assert kernel_calls == ["forward", "backward"]
-    assert all(map(torch.equal, actual, expected))
+    assert all(map(torch.equal, actual, expected, strict=True))
 
 
 @pytest.mark.parametrize("fault", ["documents", "window", "scale", "gradient"])

@@ -10,11 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
-from dp_accounting.rdp import RdpAccountant
 
 from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
 from swarm.errors import StateError
+from tests.reference_accountant import reference_epsilon
 
 DELTA = 1e-6
 NOISE = 1.0
@@ -27,14 +26,6 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / ACCOUNT
 
 
-def reference_epsilon(*charges: Charge) -> float:
-    accountant = RdpAccountant()
-    for charge in charges:
-        one_step = PoissonSampledDpEvent(charge.sample_rate, GaussianDpEvent(charge.noise_multiplier))
-        accountant.compose(SelfComposedDpEvent(one_step, charge.steps))
-    return accountant.get_epsilon(DELTA)
-
-
 @pytest.mark.parametrize(
     ("noise_multiplier", "sample_rate", "steps"),
     [(1.0, 0.015625, 18), (0.7, 0.02, 3000), (1.1, 0.004, 20_000), (4.0, 1.0, 30), (8.0, 0.001, 5), (2.0, 0.25, 400)],
@@ -44,7 +35,7 @@ def test_epsilon_is_that_of_dp_accounting_within_one_per_cent(
 ) -> None:
     charge = Charge(noise_multiplier, sample_rate, steps)
 
-    assert epsilon_of([charge], DELTA) == pytest.approx(reference_epsilon(charge), rel=0.01)
+    assert epsilon_of([charge], DELTA) == pytest.approx(reference_epsilon(charge, delta=DELTA), rel=0.01)
 
 
 def test_charges_of_different_kinds_compose_and_are_not_added_up_as_epsilons() -> None:
@@ -54,7 +45,7 @@ def test_charges_of_different_kinds_compose_and_are_not_added_up_as_epsilons() -
 
     epsilon = epsilon_of([first, second], DELTA)
 
-    assert epsilon == pytest.approx(reference_epsilon(first, second), rel=0.01)
+    assert epsilon == pytest.approx(reference_epsilon(first, second, delta=DELTA), rel=0.01)
     assert max(separate_epsilons) < epsilon < sum(separate_epsilons)
 
 

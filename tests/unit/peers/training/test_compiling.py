@@ -77,7 +77,7 @@ def try_compiling(monkeypatch: pytest.MonkeyPatch, compiled_loss: Callable[..., 
 
     message = step.compile()
 
-    assert all(map(torch.equal, weights_before, step.model.parameters()))
+    assert all(map(torch.equal, weights_before, step.model.parameters(), strict=True))
     assert all(parameter.grad is None for parameter in step.model.parameters())
     return CompileResult(message, is_kept=step.accumulator.compiled is not None)
 

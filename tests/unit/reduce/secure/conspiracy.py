@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import TypeVar, cast
+from typing import cast
 
 import numpy as np
 
@@ -62,7 +62,6 @@ _MAX_PEERS = 24
 _NEVER_S = 3600.0
 """The deadlines of the drivers. The conspiracy makes them fail by hand, whenever it likes."""
 
-T = TypeVar("T")
 Move = Callable[[], None]
 _identity = cache(peer_identity)
 
@@ -266,7 +265,7 @@ class Conspiracy:
     def _chance(self, probability: float) -> bool:
         return self._random.random() < probability
 
-    def _some(self, items: Iterable[T], share: float) -> list[T]:
+    def _some[T](self, items: Iterable[T], share: float) -> list[T]:
         return [item for item in items if self._chance(share)]
 
     def _close(self, sides: Iterable[Side]) -> None:

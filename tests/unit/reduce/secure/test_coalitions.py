@@ -47,7 +47,7 @@ class MaskTable:
             self.mask_by_key[key] = random.integers(0, 2**16, elements).astype(np.uint16)
         return self.mask_by_key[key]
 
-    def shift_masks(self, keys: Iterable[bytes], offset: Uint16Vector) -> "MaskTable":
+    def shift_masks(self, keys: Iterable[bytes], offset: Uint16Vector) -> MaskTable:
         """Return a copy with `offset` added to the masks of these keys. Masks are uniform, so it is just as likely."""
         shifted = MaskTable(self.seed, dict(self.mask_by_key))
         for key in keys:

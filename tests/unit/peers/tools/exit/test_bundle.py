@@ -31,7 +31,6 @@ from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.sessions import read_sessions
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
-from tests.archives import DATA_FILTER
 from tests.charters import open_charter
 from tests.command_line import tapestry
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
@@ -326,7 +325,7 @@ def read_lineage(state: Path) -> Lineage:
 def read_lineage_from_new_bundle(state: Path, folder: Path) -> Lineage:
     write_bundle(state, folder / "out.tar", OWN_IDENTITY, NO_EXTRAS, at=BUNDLE_TIME_S)
     with tarfile.open(folder / "out.tar") as tar:
-        tar.extract(f"state/{STATEMENT}", folder / "unpacked", **DATA_FILTER)
+        tar.extract(f"state/{STATEMENT}", folder / "unpacked", filter="data")
     return read_lineage(folder / "unpacked" / "state")
 
 

@@ -24,7 +24,6 @@ from peers.models.lora.options import Lora
 from peers.tools.build import worker
 from peers.tools.export.gguf_file import write_gguf
 from tests import llama_cpp
-from tests.archives import DATA_FILTER
 from tests.command_line import tapestry
 from tests.long import LONG
 from tests.unit.peers.models.chat_tokenizers import write_chat_tokenizer
@@ -132,7 +131,7 @@ def test_an_exit_bundles_model_and_an_exported_adapter_stop_at_the_end_of_the_tu
     OWN_IDENTITY.save(tmp_path / "peer.key")
     tapestry("exit", run.state, "--identity", tmp_path / "peer.key", "--out", tmp_path / "bundle.tar")
     with tarfile.open(tmp_path / "bundle.tar") as bundle:
-        bundle.extractall(tmp_path / "bundle", **DATA_FILTER)
+        bundle.extractall(tmp_path / "bundle", filter="data")
     bundled_model = tmp_path / "bundle" / "state" / "shared-base"
 
     if run.is_adapter:

@@ -45,7 +45,7 @@ class ParsedHtml(HTMLParser):
     def handle_data(self, data: str) -> None:
         self.texts[self.tags[-1] if self.tags else ""].append(data)
 
-    def has_same_markup_as(self, other: "ParsedHtml") -> bool:
+    def has_same_markup_as(self, other: ParsedHtml) -> bool:
         return self.tags == other.tags and self.attributes == other.attributes
 
 

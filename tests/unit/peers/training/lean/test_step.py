@@ -48,7 +48,7 @@ def test_a_model_without_weights_keeps_its_ties_and_its_float32_buffers() -> Non
     dtypes_by_ndim = {(parameter.ndim, parameter.dtype) for parameter in model.parameters()}
     assert dtypes_by_ndim == {(2, torch.bfloat16), (1, torch.float32)}
     assert list(model.buffers())
-    assert all(map(torch.equal, model.buffers(), ordinary_model.buffers()))
+    assert all(map(torch.equal, model.buffers(), ordinary_model.buffers(), strict=True))
 
 
 def test_a_float32_model_keeps_its_parameters_and_sixteen_bits_of_its_weights() -> None:
