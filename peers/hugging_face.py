@@ -51,7 +51,7 @@ _FACTOR_KEY = "run_rate_factor"
 """The key under which a parameter group notes the factor on its rate. Checkpoints save it together with the rate."""
 
 
-def lora_config(run: Swarm) -> LoraConfig:
+def lora_config(run: Swarm) -> "LoraConfig":
     """Return the charter's adapter as a config for `get_peft_model`. Raises UsageError in a run without one."""
     return adapter.lora_config(_require_adapter_model(run).adapter)
 

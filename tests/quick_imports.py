@@ -160,4 +160,5 @@ if __name__ == "__main__":
     _install()
 elif __name__ == _INSTALLED:
     _collect_less()
+    sys.modules["triton"] = None  # as with torch's CPU build; it would report frozen objects as leaks
     sys.meta_path.insert(0, _Importer)

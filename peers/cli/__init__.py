@@ -53,7 +53,7 @@ def _skip_final_garbage_collection() -> None:
 
     With Triton loaded the collection has to run, because Triton would otherwise report its objects as leaks.
     """
-    if "triton" in sys.modules:
+    if sys.modules.get("triton"):
         gc.unfreeze()
     else:
         gc.freeze()

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _RunId = Annotated[str | None, typer.Option(description="Refuse any other run than this one. HOST:PORT needs it.")]
 
 
-def resolve_peer_options(options: PeerOptions) -> tuple[PeerOptions, RunAtAddress | None]:
+def resolve_peer_options(options: PeerOptions) -> "tuple[PeerOptions, RunAtAddress | None]":
     """Return a peer's options with invites in place of addresses, and the run at the argument's address, if any.
 
     That run is not remembered yet, because the user has still to agree to it.

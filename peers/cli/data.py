@@ -86,7 +86,7 @@ def show_data(
         _show_preview(preview, census, as_json=as_json)
         return
 
-    def show(selection: DataSelection) -> None:
+    def show(selection: "DataSelection") -> None:
         census = _with_model(Census(selection.for_peer()), tokenizer, sequence_length)
         _show_folder(selection, census, with_text=text, as_json=as_json)
 
@@ -97,7 +97,7 @@ def show_data(
     show(selection)
 
 
-def _show_unlabelled(folder: Path, show: Callable[[DataSelection], None]) -> NoReturn:
+def _show_unlabelled(folder: Path, show: "Callable[[DataSelection], None]") -> NoReturn:
     """Show a folder under the suggested policy, and then raise the error that asks the user to save that policy."""
     from peers.data.choice import select_by_policy
     from peers.data.new_policy import format_policy
@@ -113,7 +113,7 @@ def _show_unlabelled(folder: Path, show: Callable[[DataSelection], None]) -> NoR
     raise missing_policy_error(folder, format_policy(datasets).rstrip())
 
 
-def _show_folder(selection: DataSelection, census: Census, *, with_text: bool, as_json: bool) -> None:
+def _show_folder(selection: "DataSelection", census: "Census", *, with_text: bool, as_json: bool) -> None:
     """Read all files, and print their report or their text. Raise DataError afterwards if any cannot be read."""
     from peers.data.duplicates import Duplicates
     from peers.data.gather import DataFile
@@ -135,7 +135,7 @@ def _show_folder(selection: DataSelection, census: Census, *, with_text: bool, a
     unreadable.raise_if_any()
 
 
-def _with_model(census: Census, tokenizer: Path | None, sequence_length: int | None) -> Census:
+def _with_model(census: "Census", tokenizer: Path | None, sequence_length: int | None) -> "Census":
     """Return a census that tries conversations with the chat template of a model, if one is named."""
     from peers.data.chat import ModelCheck
     from peers.models.locate import resolve
@@ -147,7 +147,7 @@ def _with_model(census: Census, tokenizer: Path | None, sequence_length: int | N
     return replace(census, template=check.template, sequence_length=sequence_length)
 
 
-def _show_preview(preview: Preview, census: Census, *, as_json: bool) -> None:
+def _show_preview(preview: "Preview", census: "Census", *, as_json: bool) -> None:
     """Print the text of one file, and on stderr what a peer does with it and what it lacks."""
     from peers.documents.remarks import Unreadable, UnreadableError
 
@@ -172,7 +172,7 @@ def _show_preview(preview: Preview, census: Census, *, as_json: bool) -> None:
 
 
 def _read_report(
-    selection: DataSelection, census: Census, unreadable: UnreadableFiles, *, with_text: bool
+    selection: "DataSelection", census: "Census", unreadable: "UnreadableFiles", *, with_text: bool
 ) -> dict[str, Any]:
     """Read every file, and return what was found as fields for `--json`."""
     from rich.console import Console
@@ -186,7 +186,7 @@ def _read_report(
     total_bytes = selection.size_bytes + sum(file.size_bytes for file in selection.evaluation_text)
     with show_progress(Console(stderr=True), "reading the data", total_bytes) as progress:
 
-        def describe_readable(files: Sequence[LabelledFile], census: Census) -> list[dict[str, Any]]:
+        def describe_readable(files: "Sequence[LabelledFile]", census: "Census") -> list[dict[str, Any]]:
             entries: list[dict[str, Any]] = []
             for file in files:
                 with unreadable.noting_errors(file):
@@ -229,7 +229,7 @@ def _read_report(
     }
 
 
-def _require_usable_somewhere(selection: DataSelection) -> None:
+def _require_usable_somewhere(selection: "DataSelection") -> None:
     """Refuse data that no run and no country would allow. A peer checks more, since it has a charter and a passport."""
     per_file = [restrictions_of(file.dataset, selection.rules.isolation) for file in selection.trained]
     combined = join_all(per_file)
@@ -248,7 +248,7 @@ def _require_usable_somewhere(selection: DataSelection) -> None:
         raise PolicyError(f"no run can give the protection {Privacy.ENCLAVE} yet", Reason.PRIVACY_MISSING)
 
 
-def _policy_warnings(selection: DataSelection) -> list[str]:
+def _policy_warnings(selection: "DataSelection") -> list[str]:
     """Return warnings about data that is bound to an unknown country, or that would be trained on in vain."""
     from peers.data.policy_help import UNKNOWN_RESIDENCY
 
@@ -269,7 +269,7 @@ def _policy_warnings(selection: DataSelection) -> list[str]:
     return warnings
 
 
-def _no_text_error(files: Sequence[LabelledFile], census: Census) -> DataError:
+def _no_text_error(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
     names = ", ".join(file.path.name for file in files[:_MAX_FILES_IN_ERROR])
     if len(files) > _MAX_FILES_IN_ERROR:
         names += ", ..."
@@ -324,7 +324,7 @@ def _format_counts(counts: dict[str, Any]) -> str:
     return ", ".join(parts)
 
 
-def _print_texts(selection: DataSelection, census: Census, unreadable: UnreadableFiles) -> None:
+def _print_texts(selection: "DataSelection", census: "Census", unreadable: "UnreadableFiles") -> None:
     """Print the text of all training files. On a terminal, each file's name comes before it, on stderr."""
     from peers.data.accounting import relative_name
     from peers.data.gather import DataFile
@@ -341,7 +341,7 @@ def _print_texts(selection: DataSelection, census: Census, unreadable: Unreadabl
     census.accounting.print_notes()
 
 
-def _print_text(file: DataFile, census: Census) -> bool:
+def _print_text(file: "DataFile", census: "Census") -> bool:
     """Print the exact bytes that a trainer reads, or the turns, and return whether there are any.
 
     On a terminal, control characters become symbols.

@@ -315,14 +315,14 @@ class _Enrolment:
 
         addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
 
-        async def work_on(network: Network) -> T:
+        async def work_on(network: "Network") -> T:
             return await work(partial(self._ask_node, network, addresses))
 
         with fresh_identity() as key:
             return run_until_signal(run_as_client(key, work_on))
 
     async def _ask_node(
-        self, network: Network, addresses: list[Multiaddr], request: wire.Frame, expected: UnionType
+        self, network: "Network", addresses: "list[Multiaddr]", request: wire.Frame, expected: UnionType
     ) -> Any:
         """Send a request to the bootstrap node, and return its answer. A node that has answered once is awaited."""
         from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error

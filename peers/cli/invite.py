@@ -46,14 +46,14 @@ def invite(
     print_result({"invite": text, "run_id": run, "addresses": offered.addresses}, text, as_json=as_json)
 
 
-def encode_invite(run_id: str, offered: OfferedAddresses) -> str:
+def encode_invite(run_id: str, offered: "OfferedAddresses") -> str:
     """Return an invite with as many of the addresses as it can hold, first those that most machines can use."""
     from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 
     return encode(Invite(run_id, offered.addresses[:MAX_ADDRESSES]))
 
 
-def read_invite(text: str, key_file: Path | None) -> tuple[Invite, Invite]:
+def read_invite(text: str, key_file: Path | None) -> "tuple[Invite, Invite]":
     """Decode a command's invite, and tell the user if this machine's peer knows a newer one.
 
     Returns:

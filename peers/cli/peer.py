@@ -34,8 +34,8 @@ class PeerResult:
     """The fields for `--json`."""
     about_model: str
     """Lines that say where the model is."""
-    held_out: HeldOutReport
-    ending: Ending | None
+    held_out: "HeldOutReport"
+    ending: "Ending | None"
     """How the run has finished, or None if the peer has stopped before that."""
 
 
@@ -61,7 +61,7 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 
 
 @tolerate_closed_output()
-def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: bool) -> Totals:
+def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
     """Run a peer to its end, print its result, and return its totals. An invitation first enrols the member."""
     from swarm.net.invite import Invitation, decode_any
 
@@ -113,7 +113,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
 
 
 def run_peer(
-    options: PeerOptions, final_model: FinalModel, screen: Screen, totals: Totals, show: Listener
+    options: PeerOptions, final_model: FinalModel, screen: "Screen", totals: "Totals", show: "Listener"
 ) -> PeerResult:
     """Run a peer to its end, and export the model if its run has ended. `show` puts each event on the screen."""
     from peers.running.ending import ending_of, save_ending
@@ -177,7 +177,7 @@ def _options_for_staying(options: PeerOptions) -> PeerOptions:
     return replace(options, **defaults, no_trainer=True, stay=True, yes=True)
 
 
-def _correct_totals(state: Path, totals: Totals, stamped: events.Stamped) -> None:
+def _correct_totals(state: Path, totals: "Totals", stamped: events.Stamped) -> None:
     """Take the peer's credit from the records once it is back in the rounds, after a crash or a rollback."""
     if not (totals.may_be_outdated and isinstance(stamped.event, events.RunProgress)):
         return
@@ -189,7 +189,7 @@ def _correct_totals(state: Path, totals: Totals, stamped: events.Stamped) -> Non
         totals.correct(up_to_round=credit.round, rounds=credit.own_rounds, tokens=credit.own_tokens)
 
 
-def _open_hook(hook_text: str, screen: Screen, stack: ExitStack) -> Callable[[events.Stamped], None]:
+def _open_hook(hook_text: str, screen: "Screen", stack: ExitStack) -> Callable[[events.Stamped], None]:
     """Start delivering notices to `--hook` until the stack closes, and return the listener that makes them."""
     from peers.cli.bootstrap.hook import Hook, parse_hook
     from peers.cli.bootstrap.notices import Notices
@@ -218,7 +218,7 @@ def _stay_command(options: PeerOptions, invite: str) -> str:
     return command
 
 
-def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> tuple[Screen, Totals]:
+def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> "tuple[Screen, Totals]":
     """Ask for missing labels and check the options, then return the peer's screen and totals.
 
     The errors are those of `check_ready`.

@@ -20,7 +20,7 @@ CHAT_TEMPLATE = (
 )
 
 
-def byte_tokenizer() -> Tokenizer:
+def byte_tokenizer() -> "Tokenizer":
     """Return a tokenizer that encodes every byte as its own value."""
     from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 

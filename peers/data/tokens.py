@@ -34,7 +34,7 @@ prefix whose tokens are then removed.
 class TextTokenizer:
     """A tokenizer that treats the strings of its special tokens as ordinary text."""
 
-    tokenizer: Tokenizer
+    tokenizer: "Tokenizer"
     reserved: frozenset[int] = frozenset()
     """Further tokens that no text may become."""
 

@@ -89,7 +89,7 @@ class _ParentsFile(io.RawIOBase):
         self._position = position
         return position
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: "WriteableBuffer") -> int:
         if self._position >= self._size_bytes:
             return 0
         target = memoryview(buffer)

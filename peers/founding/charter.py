@@ -103,7 +103,9 @@ def initial_weights_path(charter_file: Path) -> Path:
     return charter_file.with_name(f"{charter_file.stem}.state0.safetensors")
 
 
-def write_charter(out: Path, options: RunOptions, preset: Preset, report: Notify) -> tuple[manifest.Charter, list[str]]:
+def write_charter(
+    out: Path, options: RunOptions, preset: Preset, report: "Notify"
+) -> tuple[manifest.Charter, list[str]]:
     """Write an unsigned charter and its initial weights: either both files or neither.
 
     Returns:

@@ -106,7 +106,7 @@ class HubFile(io.RawIOBase):
         self._position = max(0, origins[whence] + offset)
         return self._position
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: "WriteableBuffer") -> int:
         if self._position >= self._size_bytes:
             return 0
         if not 0 <= self._position - self._cached_start < len(self._cached):

@@ -46,7 +46,7 @@ class InitialWeights:
     """The weights as one vector, in the memory that the caller has provided."""
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
     """The model's small files, such as its tokenizer, by name."""
-    adopted_LV: Tensor | None = None
+    adopted_LV: "Tensor | None" = None
     """Logits of the adopted checkpoint, for `peers.models.dry_run`."""
     adapted: Any = None
     """The frozen model with its adapter, in an adapter run."""
@@ -65,7 +65,7 @@ class InitialWeights:
 
 
 def create_initial_weights(
-    draft: Charter, options: RunOptions, lora: Lora | None, allocate: AllocateBase, report: Notify
+    draft: Charter, options: RunOptions, lora: Lora | None, allocate: "AllocateBase", report: "Notify"
 ) -> tuple[Charter, InitialWeights]:
     """Return the draft with the model's facts, and the weights: seeded ones, or those that `--adopt` names.
 
@@ -93,7 +93,7 @@ def create_initial_weights(
 
 
 def _from_config(
-    draft: Charter, options: RunOptions, allocate: AllocateBase, report: Notify, *, shares_bias: bool
+    draft: Charter, options: RunOptions, allocate: "AllocateBase", report: "Notify", *, shares_bias: bool
 ) -> tuple[Charter, InitialWeights]:
     """Create seeded weights for the draft's config."""
     from peers.models.initial_state import initial_state
@@ -112,8 +112,8 @@ def _from_checkpoint(
     options: RunOptions,
     source: Path,
     lora: Lora | None,
-    allocate: AllocateBase,
-    report: Notify,
+    allocate: "AllocateBase",
+    report: "Notify",
     *,
     shares_bias: bool,
 ) -> tuple[Charter, InitialWeights]:
@@ -177,7 +177,9 @@ def _has_router_bias(config_json: str) -> bool:
         return bool(router_biases(build(config_json)))
 
 
-def _from_file(draft: Charter, path: Path, allocate: AllocateBase, report: Notify) -> tuple[Charter, InitialWeights]:
+def _from_file(
+    draft: Charter, path: Path, allocate: "AllocateBase", report: "Notify"
+) -> tuple[Charter, InitialWeights]:
     """Read the weights of any model from a safetensors file.
 
     A file with buffers, such as running statistics or masks, always gets *named tensors*: the charter then identifies
@@ -198,7 +200,7 @@ def _from_file(draft: Charter, path: Path, allocate: AllocateBase, report: Notif
     return _with_state(draft, state), InitialWeights(state.base, layout.files())
 
 
-def _with_state(draft: Charter, state: InitialState) -> Charter:
+def _with_state(draft: Charter, state: "InitialState") -> Charter:
     model = replace(
         draft.model, parameters=state.parameters, schema_digest=state.schema_digest, state_digest=state.state_digest
     )

@@ -89,7 +89,7 @@ def _read_template(source: Path, tokenizer: Path) -> str:
     return text
 
 
-def end_token_warnings(tokenizer: Path, head_VD: Tensor, *, has_corpus: bool) -> list[str]:
+def end_token_warnings(tokenizer: Path, head_VD: "Tensor", *, has_corpus: bool) -> list[str]:
     """Return a warning if a frozen output layer cannot choose the token that ends an answer. No adapter changes it."""
     # The first token ends a text. The last one ends an answer, and may be the same.
     end_tokens = stop_tokens(tokenizer)
@@ -104,7 +104,7 @@ def end_token_warnings(tokenizer: Path, head_VD: Tensor, *, has_corpus: bool) ->
     return [f"answers end with {token}, which the frozen model never learnt, so the tuned model may not stop: {remedy}"]
 
 
-def is_learnt(token: int, head_VD: Tensor) -> bool:
+def is_learnt(token: int, head_VD: "Tensor") -> bool:
     """Return whether the output layer (vocabulary V by width D) has been trained to predict a token.
 
     Tokens that were never a target all got the same updates, so their rows are close together. Tokens that were added

@@ -26,7 +26,7 @@ USUAL_CUDA = "13.2"
 _FIRST_FOR_BLACKWELL = (12, 8)
 """Builds from this CUDA version on have about the cards of 13.2, and earlier ones those of 12.6."""
 _JETSONS = frozenset({53, 62, 72, 87, 101})
-"""The capabilities of Jetson chips, which do not run the code for other cards of their generation."""
+"""The capabilities of Jetson chips. Most builds do not run on them, so the remedy is always NVIDIA's own torch."""
 _MIN_DRIVER = {12: 525, 13: 580}
 """The oldest driver series for each major version of CUDA."""
 BEST_DRIVER = 580

@@ -90,7 +90,7 @@ def licence_in(card: bytes) -> str:
     return printable(" AND ".join(names))[:MAX_ORIGIN_CHARACTERS]
 
 
-def await_files(node: TrainerEnd, state: Path, model: Model) -> Path:
+def await_files(node: "TrainerEnd", state: Path, model: Model) -> Path:
     """Wait until a trainer's node has fetched and checked the model's files, and return their folder.
 
     Raises:
@@ -101,7 +101,7 @@ def await_files(node: TrainerEnd, state: Path, model: Model) -> Path:
     return folder if model.files_digest else folder / TOKENIZER_FOLDER
 
 
-def await_frozen(node: TrainerEnd, state: Path, model: Model) -> Path:
+def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
     """Wait until a trainer's peer has found and checked the frozen weights, and return their folder.
 
     Raises:
@@ -112,7 +112,7 @@ def await_frozen(node: TrainerEnd, state: Path, model: Model) -> Path:
     return require_only_listed(folder.path, folder)
 
 
-def _wait_for_node(node: TrainerEnd, have_arrived: Callable[[Path], bool], state: Path, what: str) -> None:
+def _wait_for_node(node: "TrainerEnd", have_arrived: Callable[[Path], bool], state: Path, what: str) -> None:
     while not have_arrived(state / SCRATCH_NAME):
         if node.has_message(_POLL_INTERVAL_S):
             raise NetworkError(f"the node ended before {what} were here")

@@ -153,7 +153,7 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     as_json: Annotated[bool, _output("Print one JSON document on stdout; logs go to stderr.", "--json")] = False
 
     @cached_property
-    def invited(self) -> Invite | None:
+    def invited(self) -> "Invite | None":
         """The run and the addresses of all typed invites, or None without any. A bad invite raises a `UsageError`."""
         # Every command loads this file, and multiaddr is slow to import.
         from swarm.net.invite import Invite, expand_invites, is_invite

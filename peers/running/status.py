@@ -84,7 +84,7 @@ def read_run_state(state: Path) -> RunState | None:
     return progress.at(unix_s(), is_blocked=waits.is_blocked)
 
 
-def _replay_log(state: Path) -> tuple[Activity, WaitCauses, ProgressWatch]:
+def _replay_log(state: Path) -> "tuple[Activity, WaitCauses, ProgressWatch]":
     """Follow the end of a peer's event log as its screen has done."""
     from peers.running.wait_causes import WaitCauses  # This loads slowly.
 

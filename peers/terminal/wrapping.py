@@ -51,7 +51,7 @@ def _split_into_words(text: str) -> list[str]:
     return [text[match.start() : match.end()] for match in re.finditer(r"\S+ ?|\s", masked)]
 
 
-def print_line(console: Console, text: str, style: str = "") -> None:
+def print_line(console: "Console", text: str, style: str = "") -> None:
     """Print prose without markup, control characters or added newlines, because it may quote paths and other peers."""
     console.out(wrap_for_terminal(printable(text), console.file), style=style or None, highlight=False)
 

@@ -20,7 +20,7 @@ CHECKED_SHARE = 0.2
 """The share of the chunks that all voters together recompute (`swarm.reduce.sampling`)."""
 
 
-def fragments_of(charter: Charter) -> Fragments:
+def fragments_of(charter: Charter) -> "Fragments":
     """Return the division of the charter's model into chunks and fragments."""
     from swarm.vector.grid import Fragments, Grid
 
@@ -52,7 +52,7 @@ def result_bytes(reduce: Reduce) -> float:
     return _bytes_per_element(codec, codec.usual_block_elements or 1)
 
 
-def _bytes_per_element(codec: Codec, block_elements: int) -> float:
+def _bytes_per_element(codec: "Codec", block_elements: int) -> float:
     """Return the bytes per element, including its share of the scale and other data that each block carries."""
     elements = 8 * block_elements  # Codes of any number of bits then fill whole bytes.
     return codec.encoded_bytes(elements) / elements

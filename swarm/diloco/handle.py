@@ -112,7 +112,7 @@ class FirstRanksNode:
 class Host(Protocol):
     """The further duties of a script that hosts its run with `swarm.start`."""
 
-    def local_patterns(self, model: torch.nn.Module, given: Sequence[str]) -> tuple[str, ...]:
+    def local_patterns(self, model: "torch.nn.Module", given: Sequence[str]) -> tuple[str, ...]:
         """Add the patterns of `swarm.start` to those of `wrap`. Raises UsageError if the initial weights match one."""
         ...
 
@@ -211,12 +211,12 @@ class Swarm:
 
     def wrap(
         self,
-        model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+        model: "torch.nn.Module",
+        optimizer: "torch.optim.Optimizer | Sequence[torch.optim.Optimizer]",
         *,
         local: Iterable[str] = (),
         outer_momentum: bool = True,
-    ) -> SwarmOptimizer:
+    ) -> "SwarmOptimizer":
         """Return an optimizer that also takes part in rounds. When this returns, `model` holds the Shared Base.
 
         Load no weights afterwards, because the next step would refuse them. You may load the optimizer's own state.
@@ -333,7 +333,7 @@ class Swarm:
                 "leave `local` out, or join a run of mode `diloco`"
             )
 
-    def _keep_local(self, model: torch.nn.Module, local: LocalParameters) -> LocalKeeper | None:
+    def _keep_local(self, model: "torch.nn.Module", local: "LocalParameters") -> "LocalKeeper | None":
         """Warn of patterns that do not fit the run, and return a keeper if the model has local parameters."""
         from swarm.diloco.local_keeper import LocalKeeper
 
@@ -402,7 +402,7 @@ class Swarm:
         return is_node_running or self.host is not None
 
     @cached_property
-    def _link(self) -> TrainerEnd | None:
+    def _link(self) -> "TrainerEnd | None":
         """The first rank's link to the node, from which the initial message has been read. None on other ranks."""
         from swarm.node.training.link import TrainerEnd
 
@@ -414,7 +414,7 @@ class Swarm:
         link.await_charter()
         return link
 
-    def score_with(self, score: Callable[[torch.nn.Module], float]) -> None:
+    def score_with(self, score: "Callable[[torch.nn.Module], float]") -> None:
         """Let this peer vote on new bases, in runs whose charter asks its members to (`[quality]`).
 
         Args:

@@ -38,7 +38,7 @@ WAITING = 1
 
 
 @contextmanager
-def report_waiting(number: int) -> Generator[None]:
+def report_waiting(number: int) -> "Generator[None]":
     """Mark a rank on the board as waiting for others, so that its parent process does not take it to be hanging."""
     board_fd = int(os.environ.get(BOARD_VARIABLE, "-1"))
     if board_fd >= 0:
@@ -59,7 +59,7 @@ class Ranks:
         control: A process group for small values on the CPU, or None for a rank that is alone.
     """
 
-    def __init__(self, number: int = 0, count: int = 1, control: ProcessGroup | None = None) -> None:
+    def __init__(self, number: int = 0, count: int = 1, control: "ProcessGroup | None" = None) -> None:
         self.number = number
         self.count = count
         self._control = control
@@ -110,7 +110,7 @@ class Ranks:
         """Wait until all ranks have reached this call."""
         self.total(0)
 
-    def broadcast_bytes(self, make: Callable[[], bytes]) -> bytes:
+    def broadcast_bytes(self, make: "Callable[[], bytes]") -> bytes:
         """Call `make` on the first rank only, and return its result on all ranks."""
         if self._control is None:
             return make()
@@ -140,7 +140,7 @@ class Ranks:
         dist.all_gather(gathered, own, group=self._control)
         return [tensor[:size].numpy().tobytes() for tensor, size in zip(gathered, sizes, strict=True)]
 
-    def copy(self, tensors: Iterable[torch.Tensor], source: int = 0) -> None:
+    def copy(self, tensors: "Iterable[torch.Tensor]", source: int = 0) -> None:
         """Overwrite tensors on all ranks with their values on the rank `source`."""
         if self.count > 1:
             import torch.distributed as dist
@@ -152,7 +152,7 @@ class Ranks:
                     if contiguous is not tensor:
                         tensor.copy_(contiguous)
 
-    def add_up(self, tensors: Iterable[torch.Tensor]) -> None:
+    def add_up(self, tensors: "Iterable[torch.Tensor]") -> None:
         """Replace each tensor by its sum over all ranks, in place."""
         if self.count > 1:
             import torch.distributed as dist

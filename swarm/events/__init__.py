@@ -36,10 +36,10 @@ class Stamped(msgspec.Struct, frozen=True, kw_only=True):
 
     at: float
     """The time in Unix seconds."""
-    event: AnyEvent
+    event: "AnyEvent"
 
 
-def encode_line(at: float, event: AnyEvent) -> bytes:
+def encode_line(at: float, event: "AnyEvent") -> bytes:
     """Encode an event and its time as one line of JSON, including the newline."""
     return msgspec.json.encode(Stamped(at=at, event=event)) + b"\n"
 

@@ -64,12 +64,12 @@ def require_free_space(path: Path, size_bytes: int) -> None:
             raise StateError(f"cannot write {path}: {disk_full.strerror}") from disk_full
 
 
-async def write_file(path: Path, parts: Iterable[Buffer], *, mode: int = 0o644) -> None:
+async def write_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) -> None:
     """The asynchronous form of `replace_file`, which runs in a thread because a disk can be slow."""
     await asyncio.to_thread(replace_file, path, parts, mode=mode)
 
 
-def replace_file(path: Path, parts: Iterable[Buffer], *, mode: int = 0o644) -> None:
+def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) -> None:
     """Atomically replace a file with the concatenation of `parts`. If writing them fails, the old file is unchanged."""
     with disk_errors(path, "write"), closing(StagedFile(path, mode)) as file:
         file.write(parts)
@@ -118,7 +118,7 @@ def half_written(path: Path) -> Path:
     return path.with_name(f"{path.name}.new")
 
 
-def write_at(path: Path, data: Buffer, offset: int, *, mode: int = 0o644) -> None:
+def write_at(path: Path, data: "Buffer", offset: int, *, mode: int = 0o644) -> None:
     """Write a piece of a growing file without syncing, so that it survives SIGKILL at least. May raise OSError."""
     descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT, mode)
     try:

@@ -158,7 +158,8 @@ def main() -> None:
         for path in (home, *home.rglob("*")):
             os.lchown(path, USER, USER)
     repository = Path(__file__).parents[2]
-    code_folders = {Path(path).resolve() for path in (sys.prefix, sys.base_prefix, repository)}
+    code_folders = {Path(path).absolute() for path in (sys.prefix, sys.base_prefix, repository)}
+    code_folders |= {folder.resolve() for folder in code_folders}  # pyenv's folder may be a link
     _make_reachable({home, *code_folders})
     _make_devices()
 

@@ -85,7 +85,7 @@ def _find_newest(charter: Path, typed_invite: str | None) -> DraftingRules:
         return DraftingRules(local_rules, f"warning: the run does not answer, so {may_be_obsolete}")
 
 
-def _ask_run(invite: Invite, local_rules: Rules) -> DraftingRules:
+def _ask_run(invite: "Invite", local_rules: Rules) -> DraftingRules:
     """Return the rules at the invite's nodes, or this machine's if those nodes lag behind."""
     from peers.running.invites import invite_to_dial
     from peers.running.visiting import fetch_run, run_until_signal

@@ -231,7 +231,7 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     )
 
 
-def _banned_peers(rules: Rules, target: ChainPosition, last: ChainPosition) -> frozenset[str]:
+def _banned_peers(rules: Rules, target: "ChainPosition", last: "ChainPosition") -> frozenset[str]:
     """Return the peers whose votes would not count under these rules, after a restart from `target`."""
     # A volunteer issues its own passport, so a revocation names it both as the issuer and as the peer.
     banned: set[str] = {entry.peer for entry in rules.revoked.entries if entry.key == entry.peer}

@@ -170,14 +170,14 @@ def _found_command(corpus: Path, tokenizer: Path | None, chat_template: Path | N
     return " ".join(words)
 
 
-def _obstacles_to_sharing(source: TextSource) -> list[str]:
+def _obstacles_to_sharing(source: "TextSource") -> list[str]:
     """Return the reasons why a run could not pass this text on."""
     from peers.data.shards.sharing import sharing_obstacles
 
     return list(sharing_obstacles(source.datasets, source.rules.isolation))
 
 
-def _warn_not_open(source: TextSource, obstacles: list[str]) -> None:
+def _warn_not_open(source: "TextSource", obstacles: list[str]) -> None:
     """Warn that no run can share this text. That is no error, because a member may pack text for its own peers."""
     remedy = f"correct {source.rules.origin}" if source.rules.origin else "give --licence ID"
     print_message(
@@ -202,13 +202,13 @@ def show_corpus(folder: _Folder, json: JsonFlag = False) -> None:
     _print_corpus(folder, read_manifest(folder), as_json=json)
 
 
-def _print_corpus(folder: Path, corpus: Corpus, *, as_json: bool) -> None:
+def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool) -> None:
     """Print what a corpus holds, as the result of a command."""
     text = "\n".join(map(printable, _format_contents(folder, corpus)))
     print_result(_corpus_json(folder, corpus), text, as_json=as_json)
 
 
-def _corpus_json(folder: Path, corpus: Corpus) -> dict[str, Any]:
+def _corpus_json(folder: Path, corpus: "Corpus") -> dict[str, Any]:
     """Return what a corpus holds, as fields for `--json`."""
     sources = [
         {
@@ -237,14 +237,14 @@ def _corpus_json(folder: Path, corpus: Corpus) -> dict[str, Any]:
     }
 
 
-def _format_headline(folder: Path, corpus: Corpus) -> str:
+def _format_headline(folder: Path, corpus: "Corpus") -> str:
     """Return a corpus's size and labels in one line."""
     labels = " and ".join(dict.fromkeys(source.label.value for source in corpus.sources))
     size = f"{corpus.tokens:,} tokens in {format_count(corpus.documents, 'document')}"
     return f"corpus {corpus.name} is in {folder}: {size}, labelled {labels}"
 
 
-def _format_contents(folder: Path, corpus: Corpus) -> list[str]:
+def _format_contents(folder: Path, corpus: "Corpus") -> list[str]:
     """Return all that the manifest says about a corpus, as lines for people."""
     document = _corpus_json(folder, corpus)
     targets = document["targets"]

@@ -177,7 +177,7 @@ def _hub_source(address: str, policy_file: Path | None, licence: str | None, fie
     return TextSource(name, text.files(labels), policy, text.accounting, origin)
 
 
-def _label_from_card(text: HubText, licence: str | None) -> Dataset:
+def _label_from_card(text: "HubText", licence: str | None) -> Dataset:
     """Return the labels of a data set of the hub. It is open if `licence` is given, or its card has only open ones."""
     repo = text.dataset.repo
     card_licences = [

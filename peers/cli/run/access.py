@@ -50,7 +50,7 @@ _SHOWN_ID_DIGITS = 8
 class _Choice:
     """A run, and a key file that may do the command's work in it."""
 
-    run: LocalRun
+    run: "LocalRun"
     key_file: Path
 
 
@@ -119,7 +119,7 @@ def load_key(file: Path) -> Identity:
     return Identity.load(file)
 
 
-def _candidate_runs(invite: str | None, identity: Path | None, states: Sequence[Path]) -> list[LocalRun]:
+def _candidate_runs(invite: str | None, identity: Path | None, states: Sequence[Path]) -> "list[LocalRun]":
     """Return the runs that the command line may mean, of which there is at least one."""
     from peers.running.local_runs import find_run, find_runs, list_folders
     from swarm.net.invite import decode
@@ -139,7 +139,7 @@ def _candidate_runs(invite: str | None, identity: Path | None, states: Sequence[
     return runs
 
 
-def _choices_of_key(runs: Sequence[LocalRun], check_key: CheckKey) -> list[_Choice]:
+def _choices_of_key(runs: "Sequence[LocalRun]", check_key: CheckKey) -> list[_Choice]:
     """Return each key on this machine that passes `check_key` in one of the runs, or raise `UsageError` if none."""
     from peers.running.local_runs import keys_in_current_folder
 
@@ -168,7 +168,7 @@ def _choices_of_key(runs: Sequence[LocalRun], check_key: CheckKey) -> list[_Choi
     return list(choices.values())
 
 
-def _choices_of_run(runs: Sequence[LocalRun], identity: Path) -> list[_Choice]:
+def _choices_of_run(runs: "Sequence[LocalRun]", identity: Path) -> list[_Choice]:
     """Return each run that knows the typed key, or raise `UsageError` if none. The visit explains an unfit key."""
     key = load_key(identity).peer_id
     choices: list[_Choice] = []
@@ -181,7 +181,7 @@ def _choices_of_run(runs: Sequence[LocalRun], identity: Path) -> list[_Choice]:
     return choices
 
 
-def _error_listing(runs: Sequence[LocalRun], message: str) -> UsageError:
+def _error_listing(runs: "Sequence[LocalRun]", message: str) -> UsageError:
     error = UsageError(message)
     for run in runs:
         if run.folders:
@@ -206,7 +206,7 @@ def _several_choices_error(choices: Sequence[_Choice], identity: Path | None) ->
     return error
 
 
-def _describe_run(local: LocalRun) -> str:
+def _describe_run(local: "LocalRun") -> str:
     run = local.read_run()
     short_id = local.id[:_SHOWN_ID_DIGITS]
     return f"run {short_id}" if run is None else f"run {run.charter.run.name} ({short_id})"

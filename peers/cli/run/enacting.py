@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from swarm.observer.steering import Steering
 
 
-async def fetch_steering(visit: Visit) -> Steering:
+async def fetch_steering(visit: Visit) -> "Steering":
     """Fetch the run's newest record and rules, even if it has finished, since its nodes may still serve the model."""
     from swarm.observer.steering import Steering
 
@@ -37,7 +37,7 @@ async def fetch_steering(visit: Visit) -> Steering:
     return steering
 
 
-async def open_steering(visit: Visit) -> Steering:
+async def open_steering(visit: Visit) -> "Steering":
     """Like `fetch_steering`, but raise a `StateError` if the run has finished."""
     steering = await fetch_steering(visit)
     last_round = await steering.finished_round()
@@ -131,7 +131,7 @@ def _could_adopt_faults(charter: Charter) -> bool:
 
 async def enact(
     visit: Visit,
-    steering: Steering,
+    steering: "Steering",
     documents: Sequence[proposal.Document],
     outcome: Outcome,
     file: Path | None = None,
@@ -185,7 +185,7 @@ async def enact(
         outcome.add(f"the run finishes with round {last_round}", last_round=last_round)
 
 
-def _warn_of_older_peers(steering: Steering, needs: str, outcome: Outcome) -> None:
+def _warn_of_older_peers(steering: "Steering", needs: str, outcome: Outcome) -> None:
     """Name the nodes that an amendment would exclude by raising the charter's `needs`."""
     if needs == steering.rules.charter.needs:
         return
@@ -197,7 +197,7 @@ def _warn_of_older_peers(steering: Steering, needs: str, outcome: Outcome) -> No
         print_message(f"warning: these nodes run a release before {needs}, and must be upgraded for this: {names}")
 
 
-async def _restart_with_other_voters(visit: Visit, steering: Steering, shut_out: int, outcome: Outcome) -> bool:
+async def _restart_with_other_voters(visit: Visit, steering: "Steering", shut_out: int, outcome: Outcome) -> bool:
     """Appoint new voters by a restart, because the documents exclude `shut_out` of the old ones.
 
     Return False if other founders must sign the restart first.

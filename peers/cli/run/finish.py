@@ -93,7 +93,7 @@ async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
     return await _schedule_end(visit, steering, rounds)
 
 
-async def _call_off_end(visit: Visit, steering: Steering) -> Outcome:
+async def _call_off_end(visit: Visit, steering: "Steering") -> Outcome:
     rules = steering.rules
     run = replace(rules.charter.run, final_rounds=0, scoring_seconds=0)
     if run == rules.charter.run:
@@ -104,7 +104,7 @@ async def _call_off_end(visit: Visit, steering: Steering) -> Outcome:
     return outcome
 
 
-async def _schedule_end(visit: Visit, steering: Steering, rounds: int) -> Outcome:
+async def _schedule_end(visit: Visit, steering: "Steering", rounds: int) -> Outcome:
     """End the run after `rounds` more rounds, in which the learning rate decays."""
     rules = steering.rules
     charter = rules.charter
@@ -172,7 +172,7 @@ def _has_recorded_corpus(rules: Rules) -> bool:
     return any(corpus.digest == recorded.digest for corpus in data.corpora)
 
 
-def _waking_s(steering: Steering) -> int:
+def _waking_s(steering: "Steering") -> int:
     """Return the time that the trainers of a resting run need to come back. Shared PCs may be resting offline."""
     if steering.rules.charter.admits_volunteers and not steering.has_trainer_online():
         return round(RETURN_FROM_OFFLINE_S)
@@ -203,7 +203,7 @@ def _describe_decay(charter: Charter, rounds: int) -> str:
     return f"the learning rate falls to a hundredth in {rounds:,} rounds{duration}"
 
 
-def _add_held_out_loss(outcome: Outcome, curve: Curve, current_round: int) -> None:
+def _add_held_out_loss(outcome: Outcome, curve: "Curve", current_round: int) -> None:
     """Report the newest held-out loss on record, and an earlier round if that had a lower one."""
     scored_round, loss = curve.recent[-1]
     outcome.add_detail(

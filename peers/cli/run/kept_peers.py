@@ -52,7 +52,7 @@ def peer_beside(key_file: Path) -> PeerId | None:
         return None
 
 
-def choose_peers(steering: Steering, history: KeyHistory, signer: PeerId, choice: PeerChoice) -> dict[PeerId, bool]:
+def choose_peers(steering: "Steering", history: KeyHistory, signer: PeerId, choice: PeerChoice) -> dict[PeerId, bool]:
     """Return for each known peer of a member whether it stays.
 
     Args:

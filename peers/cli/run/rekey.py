@@ -118,7 +118,7 @@ def rekey(
     outcome.show(as_json=as_json)
 
 
-def check_owner(run: Run, key: PeerId) -> None:
+def check_owner(run: "Run", key: PeerId) -> None:
     """Raise a `CharterError` unless this key may change a member's keys."""
     _history_owned_by(run.rules, key)
 
@@ -148,7 +148,7 @@ def _history_owned_by(rules: Rules, key: PeerId) -> KeyHistory:
 # --- replacing a key --------------------------------------------------------------------------------------------------
 
 
-async def _open_for_change(request: Request, visit: Visit) -> tuple[Steering, KeyHistory]:
+async def _open_for_change(request: Request, visit: Visit) -> "tuple[Steering, KeyHistory]":
     """Fetch the run's rules and the member's keys, and check that the visit's key can make the requested change."""
     from swarm.observer.steering import Steering
 
@@ -239,7 +239,7 @@ def _check_new_keys(
 
 
 def _with_peers_of_current_key(
-    steering: Steering, history: KeyHistory, stays: Mapping[PeerId, bool], request: Request
+    steering: "Steering", history: KeyHistory, stays: Mapping[PeerId, bool], request: Request
 ) -> dict[PeerId, bool]:
     """Return who stays if the member's key remains the same, in which case so do the passports that it has signed."""
     if not (request.new_recovery or request.peers.keep or request.peers.drop):
@@ -255,7 +255,7 @@ def _with_peers_of_current_key(
     return {peer: is_kept for peer, is_kept in stays.items() if peer not in admitted}
 
 
-def _check_new_key(signed: SignedKeyChange, run: Run, key: PeerId) -> None:
+def _check_new_key(signed: SignedKeyChange, run: "Run", key: PeerId) -> None:
     """Raise a `CharterError` unless the rules at the invite's nodes give the member this key."""
     history = run.rules.history_from(signed.change.first_key)
     if history is not None and history.position < signed.change.position:

@@ -113,7 +113,7 @@ def rollback(
     visit_run(invite, identity, check_founder, work).show(as_json=as_json)
 
 
-async def open_rollback(visit: Visit) -> Rollback:
+async def open_rollback(visit: Visit) -> "Rollback":
     """Fetch what a rollback needs to know about the run."""
     from swarm.observer.rollback import Rollback
 
@@ -176,7 +176,7 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
 
 
 async def _undo_raised_rate(
-    visit: Visit, client: Rollback, restart: restarts.Restart, outcome: Outcome
+    visit: Visit, client: "Rollback", restart: restarts.Restart, outcome: Outcome
 ) -> restarts.Restart:
     """Lower a learning rate that was raised after the restart's round, so that the run does not repeat the damage.
 
@@ -218,7 +218,7 @@ async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int | None
     return amendment.amendment.epoch
 
 
-async def deliver_rollback(client: Rollback, document: bytes) -> Outcome:
+async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
     """Deliver a fully signed rollback, wait for the first round after it, and report what was given up."""
     restart = restarts.decode(document).restart
     old_head = client.head
@@ -266,7 +266,7 @@ async def deliver_rollback(client: Rollback, document: bytes) -> Outcome:
     return Outcome(fields, lines)
 
 
-def _rate_warnings(client: Rollback, round_number: int) -> list[str]:
+def _rate_warnings(client: "Rollback", round_number: int) -> list[str]:
     """Return a warning if the learning rate is higher than it was in the restored round, or at the run's start."""
     remedy = "`tapestry run set --inner-lr X` lowers it"
     rate = client.peak_lr

@@ -45,7 +45,7 @@ _MAX_RISE_FACTOR = 10
 class NewCorpus:
     """A corpus on this machine that may be passed on."""
 
-    folder: CorpusFolder
+    folder: "CorpusFolder"
     entry: Corpus
     """Its entry for the charter."""
     share: float | None

@@ -88,7 +88,7 @@ def _is_proposal_file(argument: str) -> bool:
     return invite is None and (argument.endswith((".json", ".jsonl")) or Path(argument).exists())
 
 
-def _check_signer(run: Run, key: PeerId) -> None:
+def _check_signer(run: "Run", key: PeerId) -> None:
     if key in run.rules.founder_keys:
         check_founder(run, key)
     else:

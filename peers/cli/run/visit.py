@@ -86,7 +86,7 @@ class AwaitsSignatures(Outcome):
 class Visit:
     """A command's connection to the run, and its key."""
 
-    entrance: Entrance
+    entrance: "Entrance"
     """The connection. Its `seeds` are the invite's nodes, and `announcements` has the online peers."""
     key: Identity
     """The key of `--identity`."""
@@ -133,7 +133,7 @@ def visit_run[T](invite: str, identity: Path, check_key: CheckKey, work: Callabl
 
     with interrupt_on_signals(), ProgressReporter() as progress, fresh_identity() as visitor_key_file:
 
-        def issue_passport(run: Run) -> SignedPassport:
+        def issue_passport(run: "Run") -> SignedPassport:
             check_key(run, key.peer_id)
             visitor = Identity.load(visitor_key_file)
             history = run.rules.history_with(key.peer_id)
@@ -155,7 +155,7 @@ def should_ask(*, yes: bool) -> bool:
     return not yes and sys.stdin is not None and sys.stdin.isatty()
 
 
-def check_member(run: Run, key: PeerId) -> None:
+def check_member(run: "Run", key: PeerId) -> None:
     """Raise a `CharterError` unless this key may sign amendments and revocations."""
     name = run.charter.run.name
     if not run.rules.member_keys:
@@ -165,7 +165,7 @@ def check_member(run: Run, key: PeerId) -> None:
         raise CharterError(run.rules.why_key_is_unusable(key) or f"{no_member}. {IF_KEY_IS_LOST}")
 
 
-def check_founder(run: Run, key: PeerId) -> None:
+def check_founder(run: "Run", key: PeerId) -> None:
     """Raise a `CharterError` unless this key may sign restarts, and peers will answer its visit."""
     charter = run.charter
     rules = run.rules
@@ -182,7 +182,7 @@ def check_founder(run: Run, key: PeerId) -> None:
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
 
 
-async def fetch_board(visit: Visit, rules: Rules, next_term: int = 0) -> Board:
+async def fetch_board(visit: Visit, rules: Rules, next_term: int = 0) -> "Board":
     """Return the run's open proposals and invitations. `next_term` is the number that the next restart must have."""
     from swarm.governance.board import Board
 

@@ -80,7 +80,7 @@ def _unsupported_by_peft(model: Any) -> tuple[str, ...]:
     return ("gate_proj", "up_proj", "down_proj") if has_stacks else ()
 
 
-def lora_config(adapter: Adapter, *, is_transposed: bool = False) -> LoraConfig:
+def lora_config(adapter: Adapter, *, is_transposed: bool = False) -> "LoraConfig":
     """Return the charter's adapter as a peft config. Set `is_transposed` if the layers are GPT-2's `Conv1D`."""
     import_bitsandbytes()
     from peft import LoraConfig  # takes a second, which other runs save

@@ -167,7 +167,7 @@ def run_job(job: Job, send: Callable[[FromWorker], None], is_asked_to_stop: Call
     return Done(evaluation=evaluation, final_loss=final_loss)
 
 
-def _load_tasks(job: TrainStage | Score | Rebase, send: Callable[[FromWorker], None]) -> TaskScorer | None:
+def _load_tasks(job: TrainStage | Score | Rebase, send: Callable[[FromWorker], None]) -> "TaskScorer | None":
     if not job.scoring.tasks:
         return None
     with importing():
@@ -190,7 +190,7 @@ def _train_unless_done(
 
 def _train_rank(
     job: TrainStage, send: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
-) -> tuple[Trained, Any]:
+) -> "tuple[Trained, Any]":
     """Do one rank's part of the training, and return its outcome and the tokenizer."""
     from peers.tools.build.training import train
     from peers.training.parallel import connect_ranks, rank_and_world_size
@@ -259,7 +259,7 @@ def evaluate(
     after: str,
     held_out: HeldOut,
     scoring: Scoring,
-    tasks: TaskScorer | None = None,
+    tasks: "TaskScorer | None" = None,
 ) -> Evaluation:
     """Score three model folders, one after another, on text and tasks, and also score the last one on canaries.
 

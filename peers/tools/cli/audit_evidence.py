@@ -103,7 +103,7 @@ def _find_charter(given: Path | None, state: Path | None) -> Path:
     return state / CHARTER_NAME
 
 
-def _examine_file(run: Run, path: Path) -> Examined:
+def _examine_file(run: "Run", path: Path) -> "Examined":
     """Verify one file. Raises ProtocolError or StateError with a sentence that names it."""
     from swarm.chain.fault_proofs import MAX_FILE_BYTES
     from swarm.charter.documents import read_limited
@@ -118,7 +118,7 @@ def _examine_file(run: Run, path: Path) -> Examined:
         raise ProtocolError(f"{path} is refused, because {error}") from None
 
 
-def _is_in_history(examined: Examined, state: Path | None) -> bool:
+def _is_in_history(examined: "Examined", state: Path | None) -> bool:
     """Return whether the record that the evidence builds on is known to be the run's. Round 1 builds on the charter."""
     from swarm.chain.position import stored_digest
     from swarm.storage.store import DiskStore
@@ -128,7 +128,7 @@ def _is_in_history(examined: Examined, state: Path | None) -> bool:
     return stored_digest(DiskStore(state, read_only=True).load_record, examined.round - 1) == examined.previous
 
 
-def _describe(path: Path, examined: Examined, *, is_confirmed: bool) -> list[str]:
+def _describe(path: Path, examined: "Examined", *, is_confirmed: bool) -> list[str]:
     finding = examined.finding
     lines = [f"{path}: {finding.summary}.", *(f"  {detail}" for detail in finding.details)]
     if not is_confirmed:

@@ -181,7 +181,7 @@ def run(
     print_result(document, text, as_json=as_json)
 
 
-def _make_stage_command(name: StageName, summary: str) -> Callable[..., None]:
+def _make_stage_command(name: "StageName", summary: str) -> Callable[..., None]:
     """Return the command that runs one stage of this kind, with its settings as options instead of a recipe."""
 
     def command(

@@ -157,7 +157,7 @@ def evaluate(
 
 
 def _describe_tasks(
-    current: Scores, initial: Scores | None, model_name: str, *, chat: bool
+    current: "Scores", initial: "Scores | None", model_name: str, *, chat: bool
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Compare the model's results on the tasks with those of round 0, as entries for `--json` and as lines."""
     from peers.tools.export.task_table import results_with_round0, task_table
@@ -171,7 +171,7 @@ def _describe_tasks(
 
 
 def _describe_text(
-    held_out: HeldOut, file_count: int, window: int, max_tokens: int
+    held_out: "HeldOut", file_count: int, window: int, max_tokens: int
 ) -> tuple[dict[str, Any], list[str]]:
     """Say how much text was scored, as fields for `--json` and as lines. Without files, it was the peer's own."""
     fields = {

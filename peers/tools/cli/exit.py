@@ -142,7 +142,7 @@ def restore(
     _print_report(result, fields, f"{result.text}\nunpacked to {out}", as_json=json)
 
 
-def _print_report(result: BundleReport, fields: Mapping[str, object], text: str, *, as_json: bool) -> None:
+def _print_report(result: "BundleReport", fields: Mapping[str, object], text: str, *, as_json: bool) -> None:
     print_result({"valid": True, **msgspec.to_builtins(result), **fields}, text, as_json=as_json)
 
 

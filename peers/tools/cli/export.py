@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from swarm.net.invite import Invite
 
 
-def _parse_round(text: str) -> RoundChoice:
+def _parse_round(text: str) -> "RoundChoice":
     if text == "best":
         return "best"
     with suppress(ValueError):
@@ -138,7 +138,7 @@ def export(
 
 
 @contextmanager
-def _writing(request: Export) -> Generator[tuple[Path, ProgressReporter]]:
+def _writing(request: "Export") -> Generator[tuple[Path, ProgressReporter]]:
     """Provide a scratch folder and a progress reporter for an export, and explain a full disk or an interruption."""
     out = request.out
     try:
@@ -156,7 +156,7 @@ def _writing(request: Export) -> Generator[tuple[Path, ProgressReporter]]:
 
 
 def _export_run(
-    origin: Path | Invite, round_number: RoundChoice, identity: Path | None, request: Export, *, as_json: bool
+    origin: "Path | Invite", round_number: "RoundChoice", identity: Path | None, request: "Export", *, as_json: bool
 ) -> None:
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.best_round import better_round_hint, choose_best
@@ -189,7 +189,7 @@ def _export_run(
     _print_export(request, verified, best, warn.messages, as_json=as_json)
 
 
-def _export_folder(source: Path, request: Export, *, as_json: bool) -> None:
+def _export_folder(source: Path, request: "Export", *, as_json: bool) -> None:
     from peers.provenance.subjects import STATEMENT_NAME
     from peers.tools.build.withdrawals import log_build
     from peers.tools.export.local_export import check_destination, export_local_model
@@ -212,7 +212,9 @@ def _export_folder(source: Path, request: Export, *, as_json: bool) -> None:
     _print_folder_export(request, model, dtype, warn.messages, as_json=as_json)
 
 
-def _print_folder_export(request: Export, model: LocalModel, dtype: str, warnings: list[str], *, as_json: bool) -> None:
+def _print_folder_export(
+    request: "Export", model: "LocalModel", dtype: str, warnings: list[str], *, as_json: bool
+) -> None:
     from peers.models.card import scores_notice
     from peers.models.files import CARD_NAME, licence_in
     from peers.provenance.withdrawn import AFFECTED_NOTICE, is_affected
@@ -246,7 +248,7 @@ def _print_folder_export(request: Export, model: LocalModel, dtype: str, warning
     print_result(document, "\n".join([*map(printable, lines), *_next_step_lines(request)]), as_json=as_json)
 
 
-def _describe_files(request: Export, dtype: str) -> tuple[dict[str, Any], str]:
+def _describe_files(request: "Export", dtype: str) -> tuple[dict[str, Any], str]:
     """Return what an export has written, as fields for `--json` and as a path with its dtype and size."""
     out = request.out
     sizes = {str(path.relative_to(out)): path.stat().st_size for path in sorted(out.rglob("*")) if path.is_file()}
@@ -256,7 +258,7 @@ def _describe_files(request: Export, dtype: str) -> tuple[dict[str, Any], str]:
     return fields, f"{model_path} ({dtype}, {format_size(total_bytes)})"
 
 
-def _next_step_lines(request: Export) -> list[str]:
+def _next_step_lines(request: "Export") -> list[str]:
     """Return the line that says how to use an export, if there is something to say."""
     from peers.models.chatting import chat_lines
     from peers.models.hub import CONFIG_NAME
@@ -274,7 +276,7 @@ def _next_step_lines(request: Export) -> list[str]:
 
 
 def _print_export(
-    request: Export, verified: VerifiedBase, best: BestChoice | None, warnings: list[str], *, as_json: bool
+    request: "Export", verified: "VerifiedBase", best: "BestChoice | None", warnings: list[str], *, as_json: bool
 ) -> None:
     from peers.models.card import scores_notice
     from peers.tools.lineage.notices import records_notice, withdrawal_fields, withdrawal_lines

@@ -221,7 +221,7 @@ def _records_folder(state: Path | None, invite: str | None, identity: Path | Non
             raise LineageError(str(error).replace(str(folder), "the invite's run")) from None
 
 
-def _statement_fields(verdict: Verdict) -> dict[str, object]:
+def _statement_fields(verdict: "Verdict") -> dict[str, object]:
     lineage = verdict.statement.predicate
     return {
         "kind": lineage.kind,
@@ -238,7 +238,7 @@ def _statement_fields(verdict: Verdict) -> dict[str, object]:
     }
 
 
-def _export_fields(verdict: ExportVerdict) -> dict[str, object]:
+def _export_fields(verdict: "ExportVerdict") -> dict[str, object]:
     model = verdict.run.charter.model
     return {
         "kind": "shared-base",

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class _Output:
     """Shows progress until the first version of the page is out, then prints where it is, and is silent afterwards."""
 
-    def __init__(self, progress: ProgressReporter, print_location: Callable[[Figures], None]) -> None:
+    def __init__(self, progress: ProgressReporter, print_location: "Callable[[Figures], None]") -> None:
         self._progress = progress
         self._print_location = print_location
         self.is_published = False
@@ -31,7 +31,7 @@ class _Output:
         if not self.is_published:
             self._progress.report(text)
 
-    def on_published(self, figures: Figures) -> None:
+    def on_published(self, figures: "Figures") -> None:
         if not self.is_published:
             self.is_published = True
             self._progress.report("")
@@ -150,7 +150,7 @@ def _lock_work_folder(stack: ExitStack, folder: Path) -> None:
 
 
 def _print_published(
-    figures: Figures, run_id: str, url: str | None, out: Path | None, warn: Warnings, *, follows: bool, as_json: bool
+    figures: "Figures", run_id: str, url: str | None, out: Path | None, warn: Warnings, *, follows: bool, as_json: bool
 ) -> None:
     """Print where the page is, and warn if it may be out of date."""
     if figures.may_be_behind:

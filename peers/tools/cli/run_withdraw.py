@@ -53,8 +53,8 @@ _IF_UNFINISHED = "the data stays withdrawn on this machine. To tell the run and 
 class Request:
     """A withdrawal that this machine's peers have carried out, and what the member wants the run to know and do."""
 
-    folders: Folders
-    stopped: Stopped
+    folders: "Folders"
+    stopped: "Stopped"
     name: str = ""
     reason: str = NO_REASON
     stopped_peers: frozenset[PeerId] = frozenset()
@@ -136,7 +136,7 @@ def withdraw(
     outcome.show(as_json=as_json)
 
 
-def _check_target(invite: str, folders: Folders, *, anyway: bool) -> None:
+def _check_target(invite: str, folders: "Folders", *, anyway: bool) -> None:
     """Refuse what is probably a mistake, before anything is changed for good."""
     from peers.tools.lineage.withdrawal import SHARED_TEXT, describe_unknown_name
     from peers.tools.lineage.withdrawn_data import is_shared_text
@@ -151,7 +151,7 @@ def _check_target(invite: str, folders: Folders, *, anyway: bool) -> None:
         raise UsageError(f"{unknown_name}. Nothing was withdrawn. If a lost peer had that data, add --anyway")
 
 
-def _confirm_target(folders: Folders) -> None:
+def _confirm_target(folders: "Folders") -> None:
     """Show what the typed name stands for, and end the command unless the user agrees. A repetition asks nothing."""
     from peers.tools.lineage.stopping import is_withdrawn
 
@@ -163,7 +163,7 @@ def _confirm_target(folders: Folders) -> None:
     typer.confirm("withdraw it?", abort=True, err=True)
 
 
-def _describe_target(data: WithdrawnData) -> list[str]:
+def _describe_target(data: "WithdrawnData") -> list[str]:
     """Name the data with its files and their present size, and the data sets that have any of its text."""
     subject = f"this is the {describe_kind(data.kind)} {data.name!r}"
     paths = [Path(path) for path in data.paths]
@@ -269,7 +269,7 @@ async def withdraw_in_run(request: Request, visit: Visit, *, signs: bool = True)
     return outcome
 
 
-def _ended_by_withdrawal(folders: Folders) -> list[Path]:
+def _ended_by_withdrawal(folders: "Folders") -> list[Path]:
     """Return the state folders of the gateways and loops that had the data, and have not been started again."""
     from peers.running.state_folders import is_in_use
     from peers.tools.lineage.stopping import is_read_by_script
@@ -277,7 +277,7 @@ def _ended_by_withdrawal(folders: Folders) -> list[Path]:
     return [state for state in folders.states if is_read_by_script(state, folders.data) and not is_in_use(state)]
 
 
-def _member_of(visit: Visit, steering: Steering) -> str:
+def _member_of(visit: Visit, steering: "Steering") -> str:
     """Return the name of the member whose key this visit has."""
     member = steering.rules.member_of(visit.key.peer_id)
     if member is None:
@@ -285,7 +285,7 @@ def _member_of(visit: Visit, steering: Steering) -> str:
     return member.name
 
 
-def _trace(request: Request, visit: Visit, steering: Steering) -> WithdrawalReport:
+def _trace(request: Request, visit: Visit, steering: "Steering") -> "WithdrawalReport":
     from peers.tools.lineage.folder_history import read_chain
     from peers.tools.lineage.withdrawal import trace
 
@@ -294,7 +294,7 @@ def _trace(request: Request, visit: Visit, steering: Steering) -> WithdrawalRepo
     return trace(request.folders, request.stopped, live)
 
 
-def _describe(request: Request, withdrawal: WithdrawalReport) -> Outcome:
+def _describe(request: Request, withdrawal: "WithdrawalReport") -> Outcome:
     """Return the report, with defaults for the fields of the later steps."""
     outcome = Outcome(describe_report(withdrawal).fields, summarise_report(withdrawal))
     steps = withdrawal.next_steps
@@ -304,7 +304,7 @@ def _describe(request: Request, withdrawal: WithdrawalReport) -> Outcome:
 
 
 async def _training_elsewhere(
-    request: Request, visit: Visit, withdrawal: WithdrawalReport, member: str
+    request: Request, visit: Visit, withdrawal: "WithdrawalReport", member: str
 ) -> list[PeerId]:
     """Return the member's running peers that may still train on the data, because this command cannot reach them."""
     from swarm.net import wire
@@ -321,7 +321,7 @@ async def _training_elsewhere(
     return [peer for peer in candidates if await entrance.ask(peer, wire.GetStatus(), wire.Status) is not None]
 
 
-def _explain_other_machines(request: Request, withdrawal: WithdrawalReport, peers: Sequence[PeerId]) -> Outcome:
+def _explain_other_machines(request: Request, withdrawal: "WithdrawalReport", peers: Sequence[PeerId]) -> Outcome:
     """Say why nothing is signed yet: the statement promises that no peer of the member uses the data any more."""
     outcome = _describe(request, withdrawal)
     outcome.add(
@@ -336,8 +336,8 @@ def _explain_other_machines(request: Request, withdrawal: WithdrawalReport, peer
 async def _state(
     request: Request,
     visit: Visit,
-    steering: Steering,
-    withdrawal: WithdrawalReport,
+    steering: "Steering",
+    withdrawal: "WithdrawalReport",
     member: str,
     first_round: int,
     *,

@@ -111,7 +111,7 @@ def status(
     print_result({"peers": peers}, text, as_json=as_json)
 
 
-def _progress_fields(run: RunState) -> dict[str, object]:
+def _progress_fields(run: "RunState") -> dict[str, object]:
     return {
         "share": run.share,
         "remaining_s": run.remaining_s,
@@ -121,7 +121,7 @@ def _progress_fields(run: RunState) -> dict[str, object]:
     }
 
 
-def _describe_progress(run: RunState | None) -> list[str]:
+def _describe_progress(run: "RunState | None") -> list[str]:
     """Return the lines on the open round, the time that is left, and a plan that is spent."""
     if run is None:
         return []

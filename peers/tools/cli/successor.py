@@ -84,7 +84,7 @@ def successor(
     _report(folder, charter, countries, [*unstated, *_warnings(charter, rules)], as_json=as_json)
 
 
-def _read_members(base: VerifiedBase, typed_countries: dict[str, str]) -> tuple[Rules, dict[str, str]]:
+def _read_members(base: "VerifiedBase", typed_countries: dict[str, str]) -> tuple[Rules, dict[str, str]]:
     """Return the newest rules in the state folder, and the country of each member that is still in the run."""
     from swarm.storage.documents import read_documents
     from swarm.sync.folder import end_of, verify_folder
@@ -114,7 +114,7 @@ def _read_members(base: VerifiedBase, typed_countries: dict[str, str]) -> tuple[
     return rules, {name: countries[name] for name in names}
 
 
-def _refuse_withdrawn_data(base: VerifiedBase) -> None:
+def _refuse_withdrawn_data(base: "VerifiedBase") -> None:
     """Raise a `StateError` if the base has seen data that a member has withdrawn, which a new run would hide."""
     from peers.tools.lineage.unstated import first_unstated_round
 
@@ -132,7 +132,7 @@ def _refuse_withdrawn_data(base: VerifiedBase) -> None:
     raise StateError(f"the model of round {base.position.round} has seen data that {owner} has withdrawn: {remedy}")
 
 
-def _write_initial_weights(base: VerifiedBase, path: Path, report: Callable[[str], None]) -> str:
+def _write_initial_weights(base: "VerifiedBase", path: Path, report: Callable[[str], None]) -> str:
     """Write the base and the model's files as a run's initial weights, and return the digest of that state."""
     from peers.models.initial_state import initial_state_digest
     from peers.models.initial_state_file import create_initial_state_file

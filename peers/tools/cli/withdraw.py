@@ -69,7 +69,7 @@ def withdraw(
     outcome.show(as_json=json)
 
 
-def read_arguments(dataset: str, states: Sequence[Path], unaffected: Sequence[str] | None) -> Folders:
+def read_arguments(dataset: str, states: Sequence[Path], unaffected: Sequence[str] | None) -> "Folders":
     """Check the arguments that both commands have, and find the data."""
     from peers.tools.lineage.withdrawal import open_folders
 
@@ -78,7 +78,7 @@ def read_arguments(dataset: str, states: Sequence[Path], unaffected: Sequence[st
     return open_folders(dataset, existing_states, unaffected_peers)
 
 
-def describe_report(withdrawal: WithdrawalReport) -> Outcome:
+def describe_report(withdrawal: "WithdrawalReport") -> Outcome:
     """Return the report on the affected rounds and files."""
     impact = withdrawal.impact
     clean = impact.last_clean
@@ -112,7 +112,7 @@ def describe_report(withdrawal: WithdrawalReport) -> Outcome:
     return Outcome(fields, lines)
 
 
-def summarise_report(withdrawal: WithdrawalReport) -> list[str]:
+def summarise_report(withdrawal: "WithdrawalReport") -> list[str]:
     """Return the report in a few lines, without digests. They stay the same while the run commits further rounds."""
     impact = withdrawal.impact
     if withdrawal.rounds:
@@ -137,7 +137,7 @@ def summarise_report(withdrawal: WithdrawalReport) -> list[str]:
     return lines
 
 
-def _assumption_warnings(withdrawal: WithdrawalReport) -> list[str]:
+def _assumption_warnings(withdrawal: "WithdrawalReport") -> list[str]:
     """Return a sentence for each peer with rounds that count as affected only because their data is not known."""
     assumed = [update for update in withdrawal.impact.contributions if update.is_assumed]
     sentences: list[str] = []

@@ -77,7 +77,7 @@ def _state_folder(path: Path) -> Path | None:
         return None
 
 
-def read_peer_text(text: PeerText, reading: Reading, context: int, max_tokens: int) -> HeldOut:
+def read_peer_text(text: PeerText, reading: "Reading", context: int, max_tokens: int) -> "HeldOut":
     """Cut the sequences into windows of at most `context` tokens, of which at most `max_tokens` are scored."""
     from peers.models.chat_scoring import answer_bytes  # These two import torch.
     from peers.tools.export.held_out import HeldOut

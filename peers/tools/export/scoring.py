@@ -84,7 +84,7 @@ class Scores:
     """One model's scores."""
 
     text: Score | None
-    tasks: list[TaskResult]
+    tasks: "list[TaskResult]"
 
 
 def loss_table(loaded: LoadedModel, current: Scores, initial: Scores | None) -> tuple[dict[str, Any], list[str]]:
@@ -125,8 +125,8 @@ def make_scorer(
     loaded: LoadedModel,
     placement: Placement,
     held_out: HeldOut | None,
-    tasks: Sequence[LoadedTasks],
-    settings: PromptSettings | None,
+    tasks: "Sequence[LoadedTasks]",
+    settings: "PromptSettings | None",
     fetcher: BaseFetcher,
 ) -> Callable[[str], Scores]:
     """Return a function that scores whatever weights `loaded` has at the time. Its argument labels the progress."""

@@ -184,7 +184,7 @@ class BaseFetcher:
         return state
 
     @contextmanager
-    def _visitor(self, own_state: Path | None) -> Generator[Visitor]:
+    def _visitor(self, own_state: Path | None) -> "Generator[Visitor]":
         """Provide the key and passport for a visit: those in `own_state`, or else new ones."""
         from swarm.observer.entrance import Visitor
 

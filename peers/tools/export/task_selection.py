@@ -79,7 +79,7 @@ def _split_arguments(arguments: Sequence[str]) -> list[str]:
 
 def load_tasks(
     selection: TaskSelection, scratch: Path, report: Callable[[str], None], *, allows_code: bool
-) -> list[LoadedTasks]:
+) -> "list[LoadedTasks]":
     """Import the harness, and load the selected tasks with their data. Raises UsageError or DataError."""
     report("loading the harness")
     from peers.tools.eval_tasks.confined import CodeError

@@ -13,7 +13,9 @@ if TYPE_CHECKING:
     from peers.tools.eval_tasks.scoring import TaskResult
 
 
-def results_with_round0(results: Sequence[TaskResult], initial: Sequence[TaskResult] | None) -> list[dict[str, Any]]:
+def results_with_round0(
+    results: "Sequence[TaskResult]", initial: "Sequence[TaskResult] | None"
+) -> list[dict[str, Any]]:
     """Convert the results for `--json`, adding to each the matching result of round 0 from `initial`."""
     round0 = {
         (result.task, result.metric): {"value": result.value, "stderr": result.stderr} for result in initial or ()

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 class _Concatenated:
     """Tensors that are read as one flat vector, in the order of their names, without being copied."""
 
-    def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
+    def __init__(self, tensors: "Mapping[str, torch.Tensor]") -> None:
         from swarm.vector.flatten import tensor_spans
 
         self._spans = tensor_spans(tensors)

@@ -87,14 +87,14 @@ def is_base(folder: Path, base_N: Readable) -> bool:
     return (folder / "config.json").exists() and _is_base_when_loaded(folder, base_N, dtypes)
 
 
-def _is_base_when_loaded(folder: Path, base_N: Readable, dtypes: set[torch.dtype]) -> bool:
+def _is_base_when_loaded(folder: Path, base_N: Readable, dtypes: "set[torch.dtype]") -> bool:
     """Compare the parameters with the base one at a time, in the form in which `transformers` loads them."""
     from peers.models.weights import load_one_by_one, outline_of, without_memory
     from swarm.vector.flatten import tensor_spans
 
     matches: dict[str, bool] = {}
 
-    def compare(name: str, tensor: torch.Tensor) -> torch.Tensor:
+    def compare(name: str, tensor: "torch.Tensor") -> "torch.Tensor":
         if name in starts:
             matches[name] = _equals_slice(tensor, base_N, starts[name], dtypes)
         # A tied tensor keeps its data, because transformers compares it with its twin if the files have both.
@@ -181,7 +181,7 @@ def write_model(
         put_files(files, folder)
 
 
-def map_tensors(folder: Path) -> dict[str, torch.Tensor]:
+def map_tensors(folder: Path) -> "dict[str, torch.Tensor]":
     """Return the tensors of all files in a folder, mapped into memory. Raises LineageError."""
     from peers.models.mapped import mapped_tensors
 
@@ -194,7 +194,7 @@ def map_tensors(folder: Path) -> dict[str, torch.Tensor]:
     return tensors
 
 
-def _equals_slice(tensor: torch.Tensor, base_N: Readable, start: int, dtypes: set[torch.dtype]) -> bool:
+def _equals_slice(tensor: "torch.Tensor", base_N: Readable, start: int, dtypes: "set[torch.dtype]") -> bool:
     """Return whether a tensor has the bits of the base from `start` on, after a cast to one of the dtypes."""
     import torch
 

@@ -23,7 +23,7 @@ class RedirectedFile(io.FileIO):
         """The C runtime takes the null device for a terminal."""
         return False
 
-    def write(self, data: ReadableBuffer, /) -> int:
+    def write(self, data: "ReadableBuffer", /) -> int:
         try:
             return super().write(data)
         except OSError as error:
@@ -35,7 +35,7 @@ class RedirectedFile(io.FileIO):
 class InterruptiblePipe(io.FileIO):
     """The reading end of a pipe. The main thread polls it, because Ctrl+C does not interrupt a blocked read."""
 
-    def readinto(self, buffer: WriteableBuffer, /) -> int:
+    def readinto(self, buffer: "WriteableBuffer", /) -> int:
         if threading.current_thread() is threading.main_thread():
             wait_for_pipe(self.fileno(), math.inf)
         return super().readinto(buffer)

@@ -30,7 +30,7 @@ class Vote(NamedTuple):
     value_digest: bytes
 
 
-def check_all(sim: Simulation) -> None:
+def check_all(sim: "Simulation") -> None:
     """Raise AssertionError if an invariant is broken."""
     check_bugs(sim)
     check_heads(sim)
@@ -40,7 +40,7 @@ def check_all(sim: Simulation) -> None:
     check_agreement(sim, chain)
 
 
-def check_bugs(sim: Simulation) -> None:
+def check_bugs(sim: "Simulation") -> None:
     """Check that no task of any peer has died of an exception."""
     for error in sim.network.errors:
         raise AssertionError(f"a task that served a stream died: {error!r}") from error
@@ -48,7 +48,7 @@ def check_bugs(sim: Simulation) -> None:
         raise AssertionError(f"a peer died: {error!r}") from error
 
 
-def check_heads(sim: Simulation) -> None:
+def check_heads(sim: "Simulation") -> None:
     """Check that each peer holds the state that it claims, and that no round has two states."""
     digests_by_round: dict[int, set[str]] = {}
     for peer in sim.peers.values():
@@ -66,7 +66,7 @@ def check_heads(sim: Simulation) -> None:
     assert not forks, f"rounds with more than one committed state: {forks}"
 
 
-def check_slots(sim: Simulation) -> None:
+def check_slots(sim: "Simulation") -> None:
     """Check that no live peer leaves versions of its state to the garbage collector, or piles them up.
 
     A *slot* is the space for one chunk. This is not part of `check_all`, because some tests' trainers never release
@@ -80,7 +80,7 @@ def check_slots(sim: Simulation) -> None:
             assert stores.used_slots <= _MAX_STATES * slots_per_state, f"peer {peer.number} piles up states"
 
 
-def check_records(sim: Simulation) -> list[Decided]:
+def check_records(sim: "Simulation") -> list[Decided]:
     """Check that all disks hold the same valid chain of records, as far as each goes, and return that chain."""
     longest: list[Decided] = []
     for peer in sim.peers.values():
@@ -99,7 +99,7 @@ def check_records(sim: Simulation) -> list[Decided]:
     return longest
 
 
-def _verify_chain(sim: Simulation, peer: SimPeer) -> list[Decided]:
+def _verify_chain(sim: "Simulation", peer: "SimPeer") -> list[Decided]:
     """Verify the records on a peer's disk, starting from the charter, and return them."""
     run = sim.run_info
     voter_set = VoterSet.genesis(run)
@@ -121,12 +121,12 @@ def _verify_chain(sim: Simulation, peer: SimPeer) -> list[Decided]:
         base_digest = decided.value.state_digest
 
 
-def stored_results(sim: Simulation) -> dict[bytes, tuple[bytes, ...]]:
+def stored_results(sim: "Simulation") -> dict[bytes, tuple[bytes, ...]]:
     """Return all results that were ever on a disk, by the digest of their value."""
     return {digest: chunks for peer in sim.peers.values() for digest, chunks in peer.disk.results.items()}
 
 
-def check_replay(sim: Simulation, chain: list[Decided]) -> None:
+def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
     """Check that applying the stored results to the initial weights gives exactly the states in the records."""
     run = sim.run_info
     base_N = sim.initial_weights()
@@ -152,7 +152,7 @@ def check_replay(sim: Simulation, chain: list[Decided]) -> None:
         assert state_digest(run.grid, base_N, outer_VN) == value.state_digest, f"round {value.round} does not replay"
 
 
-def check_promises(sim: Simulation) -> None:
+def check_promises(sim: "Simulation") -> None:
     """Check that no voter ever took a promise back, voted below one, or voted for two values in one ballot."""
     for peer in sim.peers.values():
         promise_by_round: dict[int, wire.Ballot] = {}
@@ -174,7 +174,7 @@ def check_promises(sim: Simulation) -> None:
             assert voted_values[state.round, vote.ballot] == vote.value, f"peer {peer.number} voted twice in one ballot"
 
 
-def _acceptor_states(peer: SimPeer) -> Iterator[AcceptorState]:
+def _acceptor_states(peer: "SimPeer") -> Iterator[AcceptorState]:
     """Yield every promise and vote that was ever on a peer's disk."""
     for state in peer.disk.promises:
         if state.before is not None:
@@ -202,7 +202,7 @@ def is_quorum(voter_set: VoterSet, peers: Set[str]) -> bool:
     return 2 * votes > len(peers_by_vote) + faults
 
 
-def check_agreement(sim: Simulation, chain: list[Decided], faulty: Set[str] = frozenset()) -> None:
+def check_agreement(sim: "Simulation", chain: list[Decided], faulty: Set[str] = frozenset()) -> None:
     """Check that once a quorum has voted for a value, no record and no higher ballot of that round has another.
 
     The `faulty` peers, whose disks prove nothing, count as having voted for everything.
@@ -238,7 +238,7 @@ def check_agreement(sim: Simulation, chain: list[Decided], faulty: Set[str] = fr
         assert round_number in decisions, f"round {round_number} has no quorum of votes on disks"
 
 
-def _collect_votes(sim: Simulation) -> dict[Vote, set[str]]:
+def _collect_votes(sim: "Simulation") -> dict[Vote, set[str]]:
     """Return each vote that was ever cast, with the ids of the peers that cast it."""
     voters_by_vote: dict[Vote, set[str]] = {}
     for peer in sim.peers.values():
@@ -249,7 +249,7 @@ def _collect_votes(sim: Simulation) -> dict[Vote, set[str]]:
     return voters_by_vote
 
 
-def voter_sets_by_round(sim: Simulation, chain: list[Decided]) -> dict[int, VoterSet]:
+def voter_sets_by_round(sim: "Simulation", chain: list[Decided]) -> dict[int, VoterSet]:
     """Return the voters of each round in a chain, and of the round after it."""
     voter_sets = {1: VoterSet.genesis(sim.run_info)}
     for decided in chain:

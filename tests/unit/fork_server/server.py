@@ -5,6 +5,7 @@
 A forked process leaves the server's loop and runs its module at the top level, so it exits as any interpreter does.
 """
 
+import atexit
 import fcntl
 import gc
 import importlib
@@ -89,6 +90,8 @@ def main() -> None:
     for library in sys.argv[2:]:
         importlib.import_module(library)
     gc.freeze()
+    if sys.modules.get("triton"):
+        atexit.register(gc.unfreeze)  # Triton would report frozen objects as leaks.
     gc.enable()
 
     take_over_from(serve(listener))

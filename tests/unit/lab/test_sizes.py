@@ -28,7 +28,11 @@ def test_the_trainers_step_takes_the_predicted_memory(model: str) -> None:
     shallow = replace(whole, layers=3)
     tolerance = TOLERANCE * shallow.layers / whole.layers
 
-    assert shallow.tensor_bytes == pytest.approx(peak_bytes(shallow), rel=tolerance)
+    tracked_bytes = peak_bytes(shallow)
+
+    # The prediction must also hold for torch 2.13, whose peak has one more float32 shard of the embedding's gradient.
+    shard_bytes = 4 * whole.vocabulary_size * whole.width / whole.devices if whole.devices > 1 else 0
+    assert (1 - tolerance) * tracked_bytes <= shallow.tensor_bytes <= (1 + tolerance) * tracked_bytes + shard_bytes
 
 
 def test_eight_billion_parameters_are_predicted_to_fit_eight_cards_of_24_gb() -> None:

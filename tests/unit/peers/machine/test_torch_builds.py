@@ -237,7 +237,7 @@ def test_table_of_builds_matches_torch(processor: str, monkeypatch: pytest.Monke
     for cuda in nvidia.COMPILED_FOR:
         compiled_for = torch.cuda.PYTORCH_RELEASES_CODE_CC[cuda][processor]
         assert nvidia.COMPILED_FOR[cuda][processor] == compiled_for
-        for capability in (35, 61, *torch.cuda.DEVICE_REQUIREMENT):
+        for capability in {35, 61, *torch.cuda.DEVICE_REQUIREMENT} - nvidia._JETSONS:
             torch_runs = any(torch.cuda._code_compatible_with_device(capability, code) for code in compiled_for)
             assert nvidia.has_code(cuda, nvidia.Card("", capability)) == torch_runs, (cuda, capability)
 
