@@ -61,7 +61,7 @@ def short_folder() -> Iterator[Path]:
 
 def pytest_unconfigure() -> None:
     _RECORDS.cleanup()
-    if sys.modules.get("triton"):
+    if "triton" in sys.modules:
         gc.unfreeze()  # Triton would report its frozen objects as leaks
 
 

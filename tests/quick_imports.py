@@ -26,7 +26,12 @@ _FILES = SourceFileLoader(_INSTALLED, __file__)
 def _collect_less() -> None:
     """Collect garbage less often, because it takes a fifth of the import time, and up to two seconds at exit."""
     gc.set_threshold(20_000)  # as in pytest's own process
-    atexit.register(gc.freeze)
+    atexit.register(_skip_final_collection)
+
+
+def _skip_final_collection() -> None:
+    if "triton" not in sys.modules:  # Triton would report its frozen objects as leaks.
+        gc.freeze()
 
 
 def _name_callers_directly(module: ModuleType) -> None:
@@ -160,5 +165,4 @@ if __name__ == "__main__":
     _install()
 elif __name__ == _INSTALLED:
     _collect_less()
-    sys.modules["triton"] = None  # as with torch's CPU build; it would report frozen objects as leaks
     sys.meta_path.insert(0, _Importer)

@@ -53,7 +53,7 @@ def _skip_final_garbage_collection() -> None:
 
     With Triton loaded the collection has to run, because Triton would otherwise report its objects as leaks.
     """
-    if sys.modules.get("triton"):
+    if "triton" in sys.modules:
         gc.unfreeze()
     else:
         gc.freeze()

@@ -10,6 +10,7 @@ inside it, because the gateway shares `main`, and because torch must see the all
 With several devices, this module runs once for each, as a *rank*. Only the first rank talks to the node and exports.
 """
 
+import atexit
 import gc
 import os
 import sys
@@ -34,6 +35,8 @@ def main(work: Callable[[TrainerConfig], None]) -> None:
     if config.parent_pid:
         die_with_parent(config.parent_pid)
     ignore_stop_signals()
+    # After a crash, Triton would report frozen objects as leaks, and its last line would pass for the cause.
+    atexit.register(gc.unfreeze)
     try:
         work(config)
     except NetworkError:

@@ -38,6 +38,11 @@ def text_of(annotation: Any, *, tables: bool = False) -> str:
         return "..."
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
+    # Of an alias, such as NumPy's NDArray, the meaning counts and not the name.
+    if isinstance(annotation, typing.TypeAliasType):
+        return text(annotation.__value__)
+    if isinstance(origin, typing.TypeAliasType):
+        return text(origin.__value__[arguments])
     if origin in (typing.Union, types.UnionType):
         if all(isinstance(part, type) and issubclass(part, Event) for part in arguments):
             return "Event"  # for any events: each is pinned by itself

@@ -90,7 +90,7 @@ def main() -> None:
     for library in sys.argv[2:]:
         importlib.import_module(library)
     gc.freeze()
-    if sys.modules.get("triton"):
+    if "triton" in sys.modules:
         atexit.register(gc.unfreeze)  # Triton would report frozen objects as leaks.
     gc.enable()
 
