@@ -5,7 +5,6 @@ names files and fields, and is only for the data's owner. `Remarks.anonymous_lin
 trainer's warnings pass through the node, which must learn nothing about the data.
 """
 
-import os
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import PurePath
@@ -91,8 +90,13 @@ def _common_folder(names: Iterable[str]) -> str:
 
     Messages omit only this much of a path, because the splits of a data set often have files of the same name.
     """
-    folder, slash, _ = os.path.commonprefix(list(names)).rpartition("/")  # noqa: RUF071
-    return folder + slash
+    folders_by_path = [name.split("/")[:-1] for name in names]
+    shared = ""
+    for folders in zip(*folders_by_path, strict=False):
+        if len(set(folders)) > 1:
+            break
+        shared += f"{folders[0]}/"
+    return shared
 
 
 class Remarks:

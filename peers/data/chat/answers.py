@@ -20,7 +20,6 @@ A tokenizer's *added* tokens are those that it matches whole, such as "<|im_end|
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from os.path import commonprefix
 from typing import Any
 
 from peers.data.chat.controls import Piece
@@ -268,7 +267,10 @@ class AnswerFinder:
 
 def _common_length(first: str, second: str) -> int:
     """Return the length of the common prefix of two texts."""
-    return len(commonprefix([first, second]))  # noqa: RUF071  # texts, not paths
+    for index, (one, other) in enumerate(zip(first, second, strict=False)):
+        if one != other:
+            return index
+    return min(len(first), len(second))
 
 
 def _cut_at_spans(text: str, spans: Sequence[Span]) -> Iterator[Piece]:
