@@ -30,6 +30,7 @@ from peers.cli.long_work import interrupt_on_signals
 from peers.cli.output import print_message
 from peers.cli.recovery_key import describe_recovery_key, make_recovery_key, recovery_key_file
 from peers.data.choice import DataSelection, require_state_outside, select_data
+from peers.privacy.account import ACCOUNT, read_unit_of_text
 from peers.privacy.demanded import write_policy
 from peers.running import cluster, state_folders
 from peers.running.checks import check_ready
@@ -60,6 +61,7 @@ from swarm.net.transport import StreamLostError
 from swarm.node.discovery.server_book import ServerBook
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
@@ -408,7 +410,8 @@ def with_private_policy(options: PeerOptions) -> PeerOptions:
     if not charter.privacy.epsilon or options.data is None or options.cluster:
         return options
     path = options.folder / _PRIVATE_POLICY_NAME
-    dp = write_policy(path, select_data(options.data, options.policy), charter)
+    spent_unit = read_unit_of_text(options.folder / SCRATCH_NAME / ACCOUNT)
+    dp = write_policy(path, select_data(options.data, options.policy), charter, spent_unit)
     print_message(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")
     return replace(options, policy=path)
 

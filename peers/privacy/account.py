@@ -106,6 +106,12 @@ def read_charges(path: Path) -> tuple[Charge, ...]:
     return _read_account(path).charges
 
 
+def read_unit_of_text(path: Path) -> Unit | None:
+    """Return the unit of plain text for which an account's charges hold, if it has one. Raises as `read_charges`."""
+    unit = _read_account(path).unit_of_text
+    return unit if unit in ("sequence", "document") else None
+
+
 def _read_account(path: Path) -> _AccountFile:
     data = read_file(path)
     if data is None:

@@ -13,7 +13,7 @@ from swarm.charter import manifest
 from swarm.errors import PolicyError
 from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.files.formats import format_of
-from swarm.sovereignty.policy import DpRules
+from swarm.sovereignty.policy import DpRules, Unit
 from swarm.sovereignty.uses import Privacy
 from swarm.storage.disk import replace_file
 from swarm.versioning import serialization
@@ -24,11 +24,16 @@ PLANNED_EXAMPLES = 3072
 """`tapestry found` chooses the noise for a member with this many examples. With fewer, the budget runs out early."""
 
 
-def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -> DpRules:
+def write_policy(
+    path: Path, choice: DataSelection, charter: manifest.Charter, spent_unit: Unit | None = None
+) -> DpRules:
     """Write a policy under which all trained data is differentially private, and return its `[dp]` rules.
 
     If the member's policy has its own `[dp]` table, that is used, with the lower of its budget and the charter's. The
     member's own file is not changed.
+
+    Args:
+        spent_unit: The unit in which the peer has already spent privacy. It stays the default, whatever the files are.
 
     Raises:
         PolicyError: A data set demands a protection that the run does not give.
@@ -44,7 +49,7 @@ def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -
             epsilon=privacy.epsilon,
             noise_multiplier=privacy.noise_multiplier,
             max_grad_norm=1.0,
-            unit="document" if has_rows else "sequence",
+            unit=spent_unit or ("document" if has_rows else "sequence"),
             batch_size=BATCH_EXAMPLES,
         )
     dp = replace(dp, epsilon=min(dp.epsilon, privacy.epsilon))

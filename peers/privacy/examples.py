@@ -4,7 +4,7 @@ The guarantee hides whether one example was in the data. The policy names the un
 
     sequence       consecutive pieces of a file, cut so that every byte is in exactly one
     document       a file of plain text, or one row; each draw gives one piece with a random start
-    conversation   one row with a conversation
+    conversation   one row with a conversation, which is also one example beside text in the other two units
 
 Examples are cut by bytes, and a tokenizer sees one piece at a time. Cuts by tokens would let one changed word move all
 later examples of its file. A conversation is encoded alone, cut to the length of a sequence, and never packed with
@@ -254,8 +254,9 @@ class ExampleReader:
             if texts:
                 raise _wrong_unit_error(unit, texts[0], "text", "document")
             return self._read_conversations(chats, duplicates)
-        if chats and unit == "sequence":
-            raise _wrong_unit_error(unit, chats[0], "conversations", "document" if texts else "conversation")
+        # Conversations may join text that is cut into sequences, because a peer can never leave that unit for its text.
+        if chats and not texts and unit == "sequence":
+            raise _wrong_unit_error(unit, chats[0], "conversations", "conversation")
 
         text = duplicates.gather(texts, self.scratch, self.progress)
         text_examples = find_examples(text, unit, self.sequence_length, self.encoding)

@@ -10,14 +10,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from peers.cli import enrolment
 from peers.data.choice import select_data
 from peers.founding.pacing import ADAPTER_OUTER, OVERLAPPED_OUTER, PRETRAINED_OUTER, SHORT_RUN_OUTER
 from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.founding.quality_votes import SCORED_BYTES
 from peers.models.scoring import MAX_SCORED_BYTES
-from peers.privacy.account import Charge, epsilon_of
+from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
 from peers.privacy.demanded import BATCH_EXAMPLES, PLANNED_EXAMPLES, write_policy
 from peers.privacy.examples import sample_rate
+from peers.running.options import PeerOptions
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Admission, Charter, Mean, Nesterov, Privacy
@@ -25,12 +27,15 @@ from swarm.errors import PolicyError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials
+from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules, read_policy
 from tests.legacy_charters import legacy_charter
 from tests.processes.commands import run_in_process, run_json
 from tests.processes.credentials import TINY_MODEL
 from tests.processes.member_texts import write_member_text
+from tests.unit.peers.data import policies
+from tests.unit.peers.machine.charters import large_charter, write_signed_charter
 from tests.unit.peers.models.architectures import write_tiny_checkpoint
 
 FOUND_COMMAND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32")
@@ -194,6 +199,23 @@ def test_a_members_policy_is_only_tightened_to_meet_the_charter(member: str, noi
     assert policy.dp.noise_multiplier == noise_multiplier
     assert policy.dp.unit == "sequence"
     assert policy.datasets == tuple(replace(dataset, privacy="dp") for dataset in data.rules.datasets)
+
+
+def test_a_first_file_with_rows_does_not_change_the_unit_in_which_privacy_was_spent() -> None:
+    options = PeerOptions(state=Path("state"), data=Path("data"))
+    Path("state", SCRATCH_NAME).mkdir(parents=True)
+    charter = replace(large_charter(), privacy=PRIVATE_CHARTER.privacy, needs="0.10")
+    write_signed_charter(options.folder, charter).rename(options.folder / enrolment._OFFERED_CHARTER_NAME)
+    Path("data").mkdir()
+    policies.write_policy(Path("data"), ("texts", "open", "shared-base", ["*.jsonl"]))
+    Path("data/rows.jsonl").write_text('{"text": "a row"}\n')
+    assert read_policy(enrolment.with_private_policy(options).policy).dp.unit == "document"
+
+    account = Account(options.folder / SCRATCH_NAME / ACCOUNT)
+    account.count_in("sequence")
+    account.charge(noise_multiplier=2.0, sample_rate=0.01)
+
+    assert read_policy(enrolment.with_private_policy(options).policy).dp.unit == "sequence"
 
 
 @pytest.mark.parametrize(

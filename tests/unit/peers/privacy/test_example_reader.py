@@ -134,7 +134,6 @@ def test_draws_of_a_long_document_reach_all_of_it_and_begin_with_bos(tmp_path: P
     ("rows", "wrong_unit", "right_unit"),
     [
         pytest.param([FIRST], "sequence", "conversation", id="conversations as sequences"),
-        pytest.param([FIRST, {"text": "a text"}], "sequence", "document", id="mixed data as sequences"),
         pytest.param([FIRST, {"text": "a text"}], "conversation", "document", id="mixed data as conversations"),
     ],
 )
@@ -149,6 +148,18 @@ def test_a_unit_that_does_not_fit_is_refused_with_one_that_does(
     examples = make_reader(tokenizer).read(files, right_unit)
     distinct_examples = {tuple(tokens) for tokens in tokens_of_all(examples)}
     assert len(distinct_examples) == len(rows)
+
+
+def test_a_conversation_is_one_example_beside_sequences_of_text(tmp_path: Path, tokenizer: Path) -> None:
+    chat = write_jsonl(tmp_path / "chat.jsonl", [FIRST])
+    text = write_jsonl(tmp_path / "text.jsonl", [{"text": "a text " * 500}])
+    sequences = tokens_of_all(make_reader(tokenizer).read([text], "sequence"))
+    (conversation,) = tokens_of_all(make_reader(tokenizer).read([chat], "conversation"))
+
+    examples = make_reader(tokenizer).read([chat, text], "sequence")
+
+    assert len(sequences) > 1
+    assert tokens_of_all(examples) == [*sequences, conversation]
 
 
 def test_data_without_a_usable_conversation_is_refused(tmp_path: Path, tokenizer: Path) -> None:
