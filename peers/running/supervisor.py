@@ -64,7 +64,7 @@ _START_AT_FULL_PRIORITY_S = 15.0
 _WRONG_USAGE = 2
 """The exit code of a node that has refused an option."""
 OUTPUT = "output.log"
-"""The output of a user's own script, in its scratch folder."""
+"""The standard output and error of a user's own script, in its scratch folder."""
 MAX_OUTPUT_BYTES = 16_000_000
 TRAINER_SURVIVES = events.Note(
     text="the trainer was killed, but has not ended yet. If it stays, it is stuck in a driver: restart the machine",
@@ -367,7 +367,7 @@ class Peer:
             self._output_fd = os.dup(output.fileno())
 
         assert trainer.stderr is not None
-        self._stderr_tail = StderrTail(trainer.stderr)
+        self._stderr_tail = StderrTail(trainer.stderr, log_fd=self._output_fd if training.command else None)
         self._trainer_activity = ProgressMonitor(trainer.pid, scratch.path, OUTPUT)
         self._scratch = scratch
         self._is_trainer_killed = False
@@ -381,6 +381,7 @@ class Peer:
             self._kill_trainer(trainer)
             return ""
 
+        stderr = b"" if self._stderr_tail is None else self._stderr_tail.after_end()  # This also completes the log.
         if trainer.returncode == 0:
             assert self._scratch is not None, "there was a trainer"
             is_script = bool(self._training.command)
@@ -388,7 +389,7 @@ class Peer:
         if trainer.returncode in (0, NODE_GONE) or (node_failed and self._training.command):
             return ""
 
-        cause = "" if self._stderr_tail is None else read_cause(self._stderr_tail.after_end(), trainer.returncode)
+        cause = read_cause(stderr, trainer.returncode)
         process = "gateway" if self._training.cluster else "trainer"
         return cause or f"the {process} process {describe_exit(trainer.returncode)}"
 

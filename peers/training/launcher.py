@@ -40,6 +40,7 @@ HANGS_AFTER_S = 120.0
 """A rank hangs if it does no work for this long, while it waits neither for another rank nor for a round."""
 _NCCL_BYTES = 2**29
 """The free space in /dev/shm below which NCCL is told not to use it."""
+_STDOUT_FD = 1
 _POLL_INTERVAL_S = 1.0
 _SUSPENDED_AFTER_S = 5.0
 """A poll that comes this late means that all processes were suspended together with their terminal."""
@@ -121,6 +122,7 @@ def _watch_ranks(ranks: Sequence[_Rank], ended: queue.Queue[_Rank], board_fd: in
             running -= 1
             if rank.process.returncode != 0:
                 return _explain_failure([rank, *_collect_further_ends(ended)], len(ranks))
+            rank.stderr.after_end()  # its last lines are still on their way to the log
             if rank.number == 0:
                 return 0  # rank 0 writes the model for all ranks, so the others are no longer needed
 
@@ -173,7 +175,8 @@ def _start_rank(launch: Launch, number: int, command: Sequence[str], port: int, 
 
     process = start_child(Program(command, env=environment, stderr=subprocess.PIPE, files=files, sockets=sockets))
     assert process.stderr is not None
-    return _Rank(number, process, StderrTail(process.stderr))
+    # Our standard output is a script's log. Our standard error is kept for the cause of a failure.
+    return _Rank(number, process, StderrTail(process.stderr, log_fd=_STDOUT_FD))
 
 
 def _has_shared_memory() -> bool:

@@ -27,8 +27,10 @@ MAX_STDERR_BYTES = 65_536
 class StderrTail:
     """Keeps the end of a process's standard error. It reads all the time, since a full pipe would stop the process."""
 
-    def __init__(self, pipe: IO[bytes]) -> None:
+    def __init__(self, pipe: IO[bytes], log_fd: int | None = None) -> None:
+        """Start reading. All output is also written to `log_fd`, which the caller may close at any time."""
         self._pipe = pipe
+        self._log_fd = None if log_fd is None else os.dup(log_fd)
         self._tail = bytearray()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -42,6 +44,11 @@ class StderrTail:
         with self._pipe:
             while data := os.read(self._pipe.fileno(), _READ_BYTES):
                 self._tail = (self._tail + data)[-MAX_STDERR_BYTES:]
+                if self._log_fd is not None:
+                    with suppress(OSError):  # On a full disk, losing output is better than stopping the process.
+                        os.write(self._log_fd, data)
+        if self._log_fd is not None:
+            os.close(self._log_fd)
 
 
 class ProgressMonitor:

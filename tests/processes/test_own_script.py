@@ -75,7 +75,7 @@ def test_a_compiled_model_learns_from_what_workers_load(peer: Peer) -> None:
 
 
 def test_a_script_logs_as_much_as_it_likes(peer: Peer) -> None:
-    assert trainer_output(peer).count("line of a log") == LOG_LINES, "the log keeps one of the two streams"
+    assert trainer_output(peer).count("line of a log") == 2 * LOG_LINES, "the log keeps both streams"
 
 
 def test_a_script_runs_in_the_sandbox(peer: Peer) -> None:

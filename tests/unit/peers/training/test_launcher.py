@@ -38,6 +38,12 @@ def test_launcher_succeeds_if_all_ranks_do() -> None:
     assert run_two_ranks(rank_0="pass", rank_1="pass") == 0
 
 
+def test_a_ranks_warnings_reach_the_launchers_output(capfd: pytest.CaptureFixture[str]) -> None:
+    run_two_ranks(rank_0="import warnings; warnings.warn('the rate is too high')", rank_1="pass")
+
+    assert "the rate is too high" in capfd.readouterr().out
+
+
 @LONG
 @pytest.mark.parametrize(
     ("fatal_line", "message"),
