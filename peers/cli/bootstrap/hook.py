@@ -3,7 +3,6 @@
 import asyncio
 import os
 import queue
-import shlex
 import shutil
 import subprocess
 import threading
@@ -19,6 +18,7 @@ from swarm.errors import UsageError
 from swarm.net import web
 from swarm.platform.processes import kill_group, start_group
 from swarm.platform.program import Program
+from swarm.text.escaping import split_command
 
 MAX_HOOK_CHARACTERS = 4096
 MAX_WAITING = 64
@@ -40,7 +40,7 @@ def parse_hook(text: str) -> Deliver:
     try:
         if "://" in first_word:
             return _parse_url_hook(text.strip())
-        argv = shlex.split(text)
+        argv = split_command(text)
     except (ValueError, UsageError) as error:
         raise UsageError(f"--hook: {error}") from None
 

@@ -9,6 +9,7 @@ import threading
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +18,7 @@ from peers.cli.bootstrap.hook import MAX_WAITING, Hook, parse_hook
 from peers.cli.bootstrap.notices import Notice
 from swarm.errors import UsageError
 from swarm.net import web
+from swarm.text import escaping
 
 NOTICE = Notice(run="spring", kind="alarm", text="Frühling: $(exit 1) `false` \"'")
 """Its text would not survive if a shell interpreted it."""
@@ -29,6 +31,15 @@ def test_command_hook_receives_the_notice_verbatim(tmp_path: Path) -> None:
         hook.send(NOTICE)
 
     assert (tmp_path / "received").read_text() == f"alarm\n{NOTICE.text}\n"
+
+
+def test_command_hook_keeps_its_backslashes_on_windows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(escaping, "sys", SimpleNamespace(platform="win32"))
+    monkeypatch.chdir(tmp_path)
+
+    parse_hook(r"tee logs\notices.txt")(NOTICE)
+
+    assert Path(r"logs\notices.txt").exists()
 
 
 def test_url_hook_receives_json_and_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
