@@ -4,6 +4,7 @@ A *version* is the digest of a data set's content, by which the peer's ledger na
 list for each version in STATE/contents, which only its owner can read. It has names and digests, but no text.
 """
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -34,7 +35,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     def absolute_files(self) -> Iterator[tuple[str, str]]:
         """Yield each file's absolute path and digest."""
         for name, digest in self.files:
-            yield f"{self.folder.rstrip('/')}/{name}", digest
+            yield f"{self.folder.rstrip(os.sep)}{os.sep}{name}", digest
 
 
 def keep_contents(state: Path, lists: Iterable[Contents]) -> None:

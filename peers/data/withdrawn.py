@@ -4,6 +4,7 @@ A file is withdrawn if it belongs to a withdrawn data set or folder, has the pat
 content as one. Text that was both changed and moved cannot be recognised, and neither can a passage in another file.
 """
 
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,7 +37,7 @@ def sort_out_withdrawn(
 ) -> RemainingFiles:
     """Hash a data folder's files as `fingerprint_files` does with its `cache`, and separate the withdrawn ones."""
     names = {data.name for data in withdrawn if data.kind == "dataset"}
-    folder_prefixes = tuple(f"{data.name}/" for data in withdrawn if data.kind == "folder")
+    folder_prefixes = tuple(data.name + os.sep for data in withdrawn if data.kind == "folder")
     paths = {path for data in withdrawn for path in data.paths}
     digests = {digest for data in withdrawn for digest in data.digests}
     versions = {version for data in withdrawn for version in data.versions}

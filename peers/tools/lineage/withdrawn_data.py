@@ -150,7 +150,7 @@ def _find_subfolder(typed: str, lists: Sequence[Contents], earlier: Sequence[Wit
 
 def _is_within(path: str, outer: str) -> bool:
     """Return whether an absolute path is `outer` itself or lies below it."""
-    return path == outer or path.startswith(f"{outer}/")
+    return path == outer or path.startswith(outer + os.sep)
 
 
 def _refuse_unread_text(states: Sequence[Path]) -> None:

@@ -1,6 +1,7 @@
 """Tests that a peer recognises withdrawn data under any name, and that its node lets nothing of it leave."""
 
 import asyncio
+import os
 import shutil
 from functools import reduce
 from pathlib import Path
@@ -185,6 +186,19 @@ def test_subfolder_is_withdrawn_with_all_of_its_files(typed: str, is_deleted: bo
     assert affected_sessions(data) == [False, True]
     assert trained_files({**other_files, "docs/letters/new.txt": "N", "docs/copy.txt": "B"}) == list(other_files)
     assert identify(typed, [STATE]).id == data.id
+
+
+def test_subfolder_is_withdrawn_where_backslashes_separate_folders(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "sep", "\\")
+    for module in ("peers.data.fingerprint", "peers.data.withdrawn", "peers.tools.lineage.withdrawn_data"):
+        monkeypatch.setattr(f"{module}.path_text", lambda path: str(path).replace("/", "\\"))
+    start_with({"docs/a.txt": "A", "docs/letters/b.txt": "B"})
+
+    data = withdraw("data/docs/letters")
+
+    assert data.kind == "folder"
+    assert affected_sessions(data) == [True]
+    assert trained_files({"docs/a.txt": "A", "docs/letters/new.txt": "N"}) == ["docs/a.txt"]
 
 
 @pytest.mark.parametrize("typed", ["", ".", "..", "data", "docs/..", "docs/missing", "x" * 5_000])
