@@ -73,9 +73,13 @@ class StartingNode:
 
 
 def has_lost_state(start: StartingNode) -> bool:
-    """Return whether a run from `found` has begun, and yet the state folder holds nothing of it."""
+    """Return whether a run from `found` has begun, and yet its first server's state folder holds nothing of it."""
+    if start.passport is not None:
+        return False  # A second server always begins with an empty folder.
+
     store = DiskStore(start.state, read_only=True)
-    is_from_found = start.path.with_name(BOOTSTRAP_KEY_NAME).exists()
+    # Charters from before 0.12 name no opening key, so only the server's key beside them shows where they come from.
+    is_from_found = bool(start.charter.founders.opening_key) or start.path.with_name(BOOTSTRAP_KEY_NAME).exists()
     # The opening key is deleted when the run begins.
     has_begun = is_from_found and not start.path.with_name(OPENING_KEY_NAME).exists()
     return has_begun and not (store.snapshots() or load_restarts(store))

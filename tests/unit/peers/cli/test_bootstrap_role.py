@@ -14,6 +14,7 @@ from peers.cli.bootstrap.role import StartingNode, is_auxiliary
 from peers.machine.resources import Resources
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.net.offered import offer_addresses
+from tests.charters import OPENING_KEY
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
 
@@ -72,6 +73,18 @@ def test_a_new_state_folder_does_not_begin_the_run_a_second_time(node: StartingN
         is_auxiliary(node, warn=pytest.fail)
     assert is_auxiliary(replace(node, has_join_address=True), warn=print)
     assert is_auxiliary(replace(node, anyway=True), warn=print)
+
+
+def test_a_lost_state_is_noticed_if_the_key_is_kept_elsewhere(node: StartingNode) -> None:
+    node.path.with_name("bootstrap.key").unlink()
+    node.path.with_name("opening.key").unlink()
+    found = replace(node, charter=change_charter(node.charter, founders={"opening_key": OPENING_KEY.peer_id}))
+    second_server = replace(found, passport=node.path.with_name("bootstrap.passport"), has_join_address=True)
+
+    with pytest.raises(StateError, match="this run has begun"):
+        is_auxiliary(found, warn=pytest.fail)
+    assert not role.has_lost_state(second_server)
+    assert not role.has_lost_state(node), "a charter that is written by hand has no opening key"
 
 
 @pytest.mark.parametrize("name", ["bootstrap.passport", "charter.state0.safetensors"])
