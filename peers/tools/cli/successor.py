@@ -162,6 +162,10 @@ def _warnings(charter: Charter, rules: Rules) -> list[str]:
     warnings = (
         ["privacy budgets start anew, and add to what the earlier run has spent"] if charter.privacy.epsilon else []
     )
+    if charter.weights.cap_percent != rules.charter.weights.cap_percent:
+        warnings.append(
+            f"fewer members remain, so the cap on each one's weight rises to {charter.weights.cap_percent} %"
+        )
     if rules.revoked.withdrawals:
         warnings.append("new peers do not know what was withdrawn, so members must take that out of their data folders")
     if charter.data.corpora:

@@ -49,3 +49,8 @@ def test_the_decay_ends_where_the_earlier_one_would_have(earlier: RateDecay, rem
 
 def test_three_remaining_members_tolerate_no_fault() -> None:
     assert successor_of(founded_charter("secure"), names="abc").quorum.faults == 0
+
+
+@pytest.mark.parametrize(("names", "cap_percent"), [("abcd", 34), ("abc", 34), ("ab", 100)])
+def test_the_cap_rises_only_if_the_remaining_members_cannot_keep_it(names: str, cap_percent: int) -> None:
+    assert successor_of(founded_charter("plain"), names=names).weights.cap_percent == cap_percent
