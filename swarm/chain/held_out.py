@@ -22,6 +22,7 @@ from swarm.chain.loss_alarms import (
 )
 from swarm.chain.participant import MAX_HELD_OUT_AGE
 from swarm.chain.roster import Roster
+from swarm.charter.manifest import Charter, Corpus
 
 RosterOf = Callable[[int], Roster | None]
 """Returns the roster of a round's record, if it is stored."""
@@ -30,6 +31,16 @@ RosterOf = Callable[[int], Roster | None]
 class _StatedLoss(NamedTuple):
     age: int
     loss: float
+
+
+def recorded_corpus(founding: Charter) -> Corpus | None:
+    """Return the corpus whose held-out loss the records state, or None if the run was founded without any.
+
+    It is chosen from the founding charter, so that all records have their loss on one text. The replay corpus is the
+    last choice, because its loss may well rise while the model learns the run's own text.
+    """
+    data = founding.data
+    return max(data.main_corpora or data.corpora, key=lambda corpus: corpus.share, default=None)
 
 
 def loss_in(roster: Roster) -> Score | None:

@@ -20,6 +20,7 @@ import msgspec
 import tomli_w
 
 from swarm import events
+from swarm.chain.held_out import recorded_corpus
 from swarm.charter.manifest import Charter, Corpus
 from swarm.corpora import mailbox
 from swarm.corpora.supply import NodeView, ShardSupply
@@ -225,9 +226,8 @@ def _make_supplies(
     scratch = state / SCRATCH_NAME
     digest_by_folder = {mailbox.folder_of(scratch, digest): digest for digest in digests}
     folders = mailbox.read_mixture(scratch)
-    # The recorded corpus comes from the founding charter, so that all records have their held-out loss on one text.
-    main_corpus = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
-    recorded_digest = "" if main_corpus is None else main_corpus.digest
+    recorded = recorded_corpus(engine.run_info.charter)
+    recorded_digest = "" if recorded is None else recorded.digest
     scored_digests = sorted(digests, key=lambda digest: (digest != recorded_digest, digest))
     return [
         ShardSupply(

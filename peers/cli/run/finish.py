@@ -158,14 +158,13 @@ def _unchanged(rules: Rules) -> Outcome:
 
 
 def _has_recorded_corpus(rules: Rules) -> bool:
-    """Return whether peers can train on the run's text, and that includes the corpus whose loss the records state.
+    """Return whether peers can train on the run's text, and that includes the corpus whose loss the records state."""
+    from swarm.chain.held_out import recorded_corpus
 
-    That is the founding charter's corpus with the largest share (`swarm.node.run_files`), and never one added later.
-    """
     founding = rules
     while founding.previous is not None:
         founding = founding.previous
-    recorded = max(founding.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
+    recorded = recorded_corpus(founding.charter)
     data = rules.charter.data
     if recorded is None or not data.main_corpora:
         return False

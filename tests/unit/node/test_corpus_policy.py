@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarm import events
+from swarm.chain.held_out import recorded_corpus
 from swarm.charter.manifest import Charter, Corpus, Data
 from swarm.corpora import mailbox
 from swarm.errors import UnlabelledDataError
@@ -121,3 +122,13 @@ async def test_a_peer_with_its_own_text_records_each_replay_corpus_and_deletes_a
     names = [[data.name for data in config.replay_data] for config in recorded]
     assert names == [["replay:laws"], ["replay:laws", "replay:code"]]
     assert replace(recorded[-1], replay_data=()) == own
+
+
+def test_records_state_the_loss_on_the_largest_corpus_that_is_not_replay() -> None:
+    replay = replace(CODE, share=0.6, replay=True)
+    laws = replace(LAWS, share=0.3)
+    poems = replace(LAWS, name="poems", digest="f" * 64, share=0.1)
+
+    assert recorded_corpus(make_charter_with(replay, poems, laws)) == laws
+    assert recorded_corpus(make_charter_with(replay)) == replay, "an amendment may add text for the peers later"
+    assert recorded_corpus(make_charter_with()) is None
