@@ -50,7 +50,9 @@ async def keep_mirroring(engine: Engine, state: Path, served: Collection[str]) -
         await asyncio.sleep(_POLL_EVERY_S)
         servers = [peer for peer in servers_in(engine.announced()) if peer != engine.caller.peer_id]
         complete_corpora &= engine.run_now.charter.shared  # A withdrawn corpus is deleted, and may be named again.
-        faults = await _copy_corpora(engine, servers, complete_corpora, sink)
+        # A consortium's first server has the corpora too. It is no peer, so it is known only as the way into the run.
+        sources = list(dict.fromkeys((*servers, *engine.ctx.peer.seeds)))
+        faults = await _copy_corpora(engine, sources, complete_corpora, sink)
 
         for server in sorted(set(servers) - compared_servers):
             try:
@@ -67,18 +69,18 @@ async def keep_mirroring(engine: Engine, state: Path, served: Collection[str]) -
             await asyncio.sleep(_TRY_AGAIN_S)
 
 
-async def _copy_corpora(engine: Engine, servers: list[PeerId], complete: set[str], sink: events.Sink) -> _Faults:
+async def _copy_corpora(engine: Engine, sources: list[PeerId], complete: set[str], sink: events.Sink) -> _Faults:
     """Copy the charter's corpora that are not in `complete`, add them to it, and return the failures."""
     faults: _Faults = {}
     hosted = engine.hosted
-    if not hosted or not servers:
+    if not hosted or not sources:
         return faults
 
     for corpus in engine.run_now.charter.data.corpora:
         if corpus.digest in complete:
             continue
         try:
-            if await hosted.copy(corpus, engine.caller, servers):
+            if await hosted.copy(corpus, engine.caller, sources):
                 complete.add(corpus.digest)
                 sink(events.Note(text=f"this server has all of corpus {corpus.name}"))
         except (StateError, DataError) as error:
