@@ -8,15 +8,17 @@ import typer
 from peers.cli.charter import amend, new, restart, text
 from peers.cli.charter.current import InviteOption, describe_epoch, find_drafting_rules, read_local_rules
 from peers.cli.governing import DocumentsOption
+from peers.cli.long_work import ProgressReporter
 from peers.cli.output import JsonFlag, print_message, print_result
 from swarm.charter import files
 from swarm.charter.epochs import Rules
 from swarm.charter.key_change import describe_key_change
+from swarm.charter.manifest import Charter
 from swarm.charter.revocation import describe_scope, revocation_digest
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter, check_not_expired, run_id, sign_charter, valid_signers, verify_charter
 from swarm.clock import unix_s
-from swarm.errors import CharterError, UsageError
+from swarm.errors import CharterError, TapestryError, UsageError
 from swarm.identity.key import Identity
 
 app = typer.Typer(description="Make, sign, check and print the charter of a run.")
@@ -36,6 +38,35 @@ def sign(
     files.write_signatures(file, signed)
     fields = _signature_fields(signed)
     print_result(fields, f"signed: {fields['signatures']} valid signatures, {fields['threshold']} needed", as_json=json)
+    try:
+        _check_initial_weights(file, signed.charter)
+    except TapestryError as error:
+        print_message(f"warning: {error}")
+
+
+def _check_initial_weights(file: Path, charter: Charter) -> None:
+    """Raise a `TapestryError` if there are initial weights beside the charter's file, and they do not match it."""
+    from peers.founding.charter import initial_weights_path
+    from swarm.chain.run import Run  # imports numpy
+    from swarm.storage.resume import initial_outer_state, read_initial_weights
+    from swarm.vector.digest import state_digest
+
+    path = initial_weights_path(file)
+    base_N = read_initial_weights(path)
+    if base_N is None:
+        return
+    if base_N.size != charter.model.parameters:
+        raise CharterError(f"{path} holds another model than the charter's, so the run cannot begin with it")
+
+    run = Run(charter)
+    with ProgressReporter() as progress:
+        progress.report("checking the initial weights")
+        digest = state_digest(run.fragments.whole, base_N, initial_outer_state(run)).hex()
+    if digest != charter.model.state_digest:
+        raise CharterError(
+            f"{path} does not match the charter, so the run cannot begin with it. If you have edited the chunk size "
+            f"or the outer optimizer, set model.state_digest to {digest}, and sign again"
+        )
 
 
 @app.command("verify")

@@ -5,6 +5,7 @@ Besides the charter it writes the model's initial weights. `--founder` names a k
 """
 
 import os
+import re
 import shlex
 from pathlib import Path
 from typing import Any
@@ -12,13 +13,17 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import replace
+from typer.testing import CliRunner
 
 from peers.cli import arguments
+from peers.cli.app import app
 from peers.founding.charter import OPTION_BY_KEY
 from swarm.charter import files
 from swarm.charter.manifest import Charter, RateDecay, Recipe
+from swarm.charter.signing import SignedCharter
 from swarm.errors import ModelError
 from tests.command_line import tapestry
+from tests.governing import change_charter
 from tests.simulation import peer_identity
 from tests.unit.charter import samples
 from tests.unit.peers.cli.commands import COMMANDS
@@ -271,3 +276,20 @@ def test_existing_initial_weights_are_not_overwritten() -> None:
 
     assert "exists already" in expect_usage_error(*NEW_CHARTER)
     assert weights.read_text() == "precious"
+
+
+@pytest.mark.parametrize(("table", "values"), [("reduce", {"chunk_elements": 4096}), ("outer", {"momentum": 0.0})])
+def test_signing_names_the_digest_that_an_edited_charter_needs(table: str, values: dict[str, object]) -> None:
+    samples.FOUNDERS[0].save(Path("founder.key"))
+    tapestry(*NEW_CHARTER, "--min-contributors", 1)
+
+    def edit_and_sign(**changes: Any) -> str:
+        edited = change_charter(read_charter(), **changes)
+        Path("run.toml").write_text(files.encode_toml(SignedCharter(charter=edited)), "utf-8")
+        result = CliRunner().invoke(app, ["charter", "sign", "run.toml", "--identity", "founder.key"])
+        assert result.exit_code == 0
+        return result.stderr
+
+    (digest,) = re.findall(r"warning.*model\.state_digest to (\w{64})", edit_and_sign(**{table: values}))
+
+    assert "warning" not in edit_and_sign(model={"state_digest": digest})
