@@ -33,6 +33,8 @@ COST_OF_WAITING = (
 )
 """`make lab NAME=quote` measures that rate."""
 _CHECK_EVERY_S = 5.0
+_ADVICE_AFTER_S = 60.0
+"""A shorter rest needs no advice. `tapestry start`, for example, finishes its run as soon as that rests."""
 
 
 class RestWatch:
@@ -103,12 +105,20 @@ class RestWatch:
             self._began_s = monotonic_s()
             self._ended_s = math.inf
             ctx.sink(events.RestBegan(round=head.round, tokens=tokens, has_server=self._has_server()))
-            ctx.peer.warn(f"{RUN_RESTS}. {HOW_TO_END_REST}")
-            if not ctx.peer.is_auxiliary:
-                ctx.peer.warn(COST_OF_WAITING)
+            ctx.peer.in_background(self._advise_if_rest_lasts(self._began_s))
         else:
             self._ended_s = monotonic_s()
             ctx.sink(events.RestEnded(round=head.round))
+
+    async def _advise_if_rest_lasts(self, began_s: float) -> None:
+        """Tell the user how the rest that began at `began_s` can end, unless it ends soon."""
+        await asyncio.sleep(_ADVICE_AFTER_S)
+        peer = self._ctx.peer
+        if not peer.is_resting or self._began_s != began_s:
+            return
+        peer.warn(f"{RUN_RESTS}. {HOW_TO_END_REST}")
+        if not peer.is_auxiliary:
+            peer.warn(COST_OF_WAITING)
 
     async def until_last_round_is_unreachable(self) -> None:
         """Wait until the rest keeps this peer from reaching its `--max-rounds`, and then hand over its vote.

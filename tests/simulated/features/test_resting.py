@@ -18,6 +18,7 @@ from swarm.clock import monotonic_s
 from swarm.node.lifecycle.config import ASK_ABOUT_REST_EVERY_S, ONLINE_REST_S, RETURN_FROM_OFFLINE_S
 from swarm.node.resting import COST_OF_WAITING, TRAINER_WAIT_S
 from swarm.storage.tokens import TokensOnRecord
+from swarm.telemetry.warnings import HOW_TO_END_REST
 from tests.charters import founded_charter, shrink_charter
 from tests.governing import change_charter
 from tests.long import lab_after
@@ -29,6 +30,7 @@ from tests.simulated.steering import run_as_member
 from tests.simulated.swarm_helpers import (
     ROUND_S,
     finish_and_check,
+    has_noted,
     in_virtual_time,
     run_more_rounds,
     start_swarm,
@@ -80,7 +82,7 @@ async def test_all_peers_rest_after_the_same_round_and_so_does_a_newcomer(fragme
     assert rest.tokens >= PLANNED_TOKENS
     assert all(rests_of(sim, number) == [rest] for number in (1, 2, 3))
     assert sim.committed(0) == rest.round
-    assert COST_OF_WAITING in [note.text for note in sim.peers[1].events_of(events.Note)]
+    await wait_until(lambda: has_noted(sim, 1, HOW_TO_END_REST) and has_noted(sim, 1, COST_OF_WAITING))
     await finish_and_check(sim)
 
 
@@ -125,6 +127,7 @@ async def test_resting_run_can_be_finished() -> None:
     await wait_until(lambda: sim.committed(1) == sim.committed(2) == last_round)
 
     assert last_round == rests_of(sim, 0)[0].round + 1
+    assert not has_noted(sim, 1, HOW_TO_END_REST), "a run that is finished at once needs no advice"
     await finish_and_check(sim)
 
 
