@@ -169,7 +169,10 @@ class MeanChecks:
             if rms > _AT_LIMIT * max_rms:
                 chunks_at_limit += 1
 
-        if chunks_at_limit:
+        # The first updates of all fragments but the last hold only part of a pass, and the warm-up's smallest steps.
+        # Honest means of the second pass are several times as long, so they may well reach the limits from the first.
+        has_partial_history = run.fragments.count < value.round < 2 * run.fragments.count
+        if chunks_at_limit and not has_partial_history:
             self._peer.warn(warnings.scaled_down(value.round, chunks_at_limit, len(value.contributors)))
         self._warn_of_useless_updates(value, roster)
         return limits.after(value.contributors, lengths_rms)

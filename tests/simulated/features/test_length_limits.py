@@ -101,6 +101,23 @@ def test_honest_run_with_an_idle_contiguous_fragment_stays_within_the_limits(mon
     assert_never_hindered(run_virtual(EventfulRun(fleet, crowd=6).play()))
 
 
+def test_means_at_a_limit_that_comes_from_a_partial_pass_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.round.checking.checks._AT_LIMIT", 0.0)  # Every mean counts as being at its limit.
+
+    async def main() -> None:
+        fleet = Fleet(ModelFreeLearner(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1, round_s=SHORT_ROUND_S)
+        with fleet.training():
+            await fleet.start_servers()
+            await fleet.set_trainers({HONEST[0]: STEPS})
+            await fleet.rounds(2 * FRAGMENTS)
+
+            rounds = range(1, 2 * FRAGMENTS + 1)
+            warned = [number for number in rounds if has_warned(fleet.sim, 0, f"round {number}: ")]
+            assert warned == [*range(1, FRAGMENTS + 1), 2 * FRAGMENTS]
+
+    run_virtual(main())
+
+
 def test_only_consecutive_rounds_of_useless_updates_cause_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     useless_rounds: set[int] = set()
 
