@@ -118,6 +118,9 @@ def found(
         float | None,
         _members("X", "Differential privacy for all, with this budget, such as 8.", ge=0.1, le=rules.MAX_EPSILON),
     ] = None,
+    privacy_delta: Annotated[
+        float, _members("X", "Delta of differential privacy; below 1 / the examples of the largest member.")
+    ] = RunOptions.privacy_delta,
     faults: Annotated[
         int | None,
         _members(
@@ -288,6 +291,7 @@ def found(
         gpu_gb=gpu_gb,
         aggregation="secure_sum" if secure else "mean",
         epsilon=epsilon or 0.0,
+        privacy_delta=privacy_delta,
         faults=faults,
         rounds=rounds,
         wait=wait,

@@ -201,13 +201,12 @@ def report_draft(charter: Charter, options: RunOptions, countries: dict[str, str
         lines.append(f"members start that loop with `{join}`")
         rows.append(("join", join))
     if privacy.epsilon:
+        examples = f"{PLANNED_EXAMPLES:,} to under {1 / privacy.delta:,.0f} examples"
         lines.append(
             f"differential privacy with noise multiplier {privacy.noise_multiplier:g}: epsilon {privacy.epsilon:g} "
-            f"lasts the planned rounds for a member with at least {PLANNED_EXAMPLES:,} examples"
+            f"lasts the planned rounds for a member with {examples}. A smaller --privacy-delta allows more"
         )
-        rows.append(
-            ("privacy", f"epsilon {privacy.epsilon:g} lasts the plan with {PLANNED_EXAMPLES:,} examples or more")
-        )
+        rows.append(("privacy", f"epsilon {privacy.epsilon:g} lasts the plan with {examples}"))
     fields = {
         "draft": True,
         "members": countries,

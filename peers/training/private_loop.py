@@ -115,7 +115,8 @@ class PrivateSteps:
         if budget.delta * len(examples) >= 1:
             raise PolicyError(
                 f"the charter's delta ({budget.delta:g}) is not below 1 over the number of {budget.unit}s here: a "
-                "guarantee with it would allow to publish one of them"
+                f"guarantee with it would allow to publish one of them. Train on fewer than {1 / budget.delta:,.0f} "
+                f"{budget.unit}s, or found a new run with a smaller --privacy-delta"
             )
         account.count_in(budget.unit)
         self._model = model

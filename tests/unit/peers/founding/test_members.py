@@ -127,13 +127,19 @@ def test_the_plan_for_votes_knows_how_much_the_trainer_scores() -> None:
     assert SCORED_BYTES == MAX_SCORED_BYTES
 
 
-@pytest.mark.parametrize(("wait_option", "outer"), [("--wait", SHORT_RUN_OUTER), ("", OVERLAPPED_OUTER)])
-def test_the_noise_lets_the_budget_last_the_planned_rounds(wait_option: str, outer: Nesterov) -> None:
-    charter = found_draft(f"{THREE_MEMBERS} --secure --epsilon 3 --rounds 20 --inner-steps 5 {wait_option}")
+@pytest.mark.parametrize(
+    ("wait_option", "outer", "delta_option", "delta"),
+    [("--wait", SHORT_RUN_OUTER, "", 1e-6), ("", OVERLAPPED_OUTER, "--privacy-delta 1e-8", 1e-8)],
+)
+def test_the_noise_lets_the_budget_last_the_planned_rounds(
+    wait_option: str, outer: Nesterov, delta_option: str, delta: float
+) -> None:
+    budget = f"--epsilon 3 {delta_option}"
+    charter = found_draft(f"{THREE_MEMBERS} --secure {budget} --rounds 20 --inner-steps 5 {wait_option}")
 
     # All planned steps together spend nearly the whole budget of epsilon 3, and no more.
     planned_steps = 20 * 5
-    delta = 1e-6
+    assert charter.privacy.delta == delta
     whole_run = Charge(charter.privacy.noise_multiplier, sample_rate(PLANNED_EXAMPLES, BATCH_EXAMPLES), planned_steps)
     assert 2.85 < epsilon_of([whole_run], delta) <= 3
     assert not charter.quorum.island, "peers that are cut off from the others must not train on by themselves"
@@ -164,6 +170,7 @@ def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy_option: 
         pytest.param(f"{THREE_MEMBERS} --faults 1", "needs 4 votes, and this run has 3", id="a fault among three"),
         pytest.param("--faults 1", "4 or more members", id="a fault without members"),
         pytest.param("--no-wait", "give --member", id="waiting without members"),
+        pytest.param(f"{THREE_MEMBERS} --epsilon 8 --privacy-delta 0", "--privacy-delta", id="no delta"),
         pytest.param("--member a=DE", "2 to 256", id="one member"),
         pytest.param("--secure", "give --member", id="secure sum without members"),
         pytest.param(f"{THREE_MEMBERS} --member A=IT", "occurs 2 times", id="names differ only in case"),

@@ -396,7 +396,7 @@ def test_per_example_gradients_of_an_adapter_work_with_checkpointing(tmp_path: P
 
 def test_delta_that_would_allow_publishing_an_example_is_refused(tmp_path: Path, model: nn.Module) -> None:
     # The text has about 1,500 examples, so this delta is more than one divided by their number.
-    with pytest.raises(PolicyError, match="delta"):
+    with pytest.raises(PolicyError, match=r"fewer than 1,000 sequences.*--privacy-delta"):
         make_private_steps(tmp_path, model, ALL_BYTES * 100, delta=1e-3)
 
 
