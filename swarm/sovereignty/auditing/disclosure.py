@@ -97,14 +97,14 @@ class Disclosure:
                 answer = f"{answer} It {coverage}"
             else:
                 answer = f"This export cannot tell whether text has left, because it {coverage}"
+                answer = " ".join([answer, *self._gap_sentences()])
 
         proof = "It proves that the peer signed these entries, but not that they are its only or its latest ones."
         return f"{answer} {proof} It cannot prove {_LIMITS}."
 
     def _answer(self, source: str) -> str:
         """Answer whether text has left, according to `source`, which is "this ledger" or "this export"."""
-        gaps = [f"It has a gap, as after a restore from a backup: it lacks {gap.description}." for gap in self.gaps]
-        caveat = " ".join([*gaps, self._sandbox_caveat()]).rstrip()
+        caveat = " ".join([*self._gap_sentences(), self._sandbox_caveat()]).rstrip()
         shared = "open text that the run's charter shares with its peers"
         unclear = f"{self.unclear_bytes:,} bytes that are either model files or"
 
@@ -120,6 +120,9 @@ class Disclosure:
         else:
             answer = f"None of this machine's text has left, according to {source}."
         return f"{answer} {caveat}".rstrip()
+
+    def _gap_sentences(self) -> list[str]:
+        return [f"It has a gap, as after a restore from a backup: it lacks {gap.description}." for gap in self.gaps]
 
     def _sandbox_caveat(self) -> str:
         """Explain how text could have left without a ledger entry. The result is empty if sandboxes prevented that."""

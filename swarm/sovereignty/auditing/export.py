@@ -1,7 +1,8 @@
 """Exports a ledger for outside readers at one visibility tier, and verifies such exports.
 
 The tiers are `public` (time, kind and size of each message), `consortium` (also its recipient and permit) and `private`
-(also its digest).
+(also its digest). An entry that declares a gap is in every export, with its numbers, because it admits that others are
+missing.
 
 An export is a file of JSON lines: a *tree head*, which is the ledger's signed size and Merkle root, followed by entries
 under that head. Each entry has the content of its Merkle leaf, and the salts and fields of the revealed tiers. The
@@ -24,6 +25,7 @@ from swarm.sovereignty.auditing.audit import OnEntry
 from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
 from swarm.sovereignty.auditing.stored_heads import newest_head
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Event, ForConsortium, ForOwner, Tier, commitment, event_of
+from swarm.sovereignty.gaps import read_gap
 from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.merkle import InMemoryTree, includes, inclusion_proof, roots_at
 from swarm.sovereignty.permit import Kind
@@ -110,7 +112,7 @@ def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) ->
         raise StateError(f"the ledger {ledger} is not the one its newest head was signed over: see `audit verify`")
 
     tree = InMemoryTree(leaves)
-    selected = [entry for entry in entries if not kinds or entry.kind in kinds]
+    selected = [entry for entry in entries if not kinds or entry.kind in kinds or _declares_gap(entry)]
     with out.open("xb") as file:
         file.write(msgspec.json.encode(Header(1, tier, signed)) + b"\n")
         for entry in selected:
@@ -122,12 +124,16 @@ def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) ->
 def reveal(entry: Entry, tier: Tier, proof: tuple[bytes, ...] | None) -> Revealed:
     """Return an entry with the fields and salts that a tier may see."""
     revealed = Revealed(entry.n, event_of(entry), proof)
-    if tier is not Tier.PUBLIC:
+    if tier is not Tier.PUBLIC or _declares_gap(entry):
         for_consortium = ForConsortium(entry.peer, entry.permit)
         revealed = replace(revealed, consortium=for_consortium, consortium_salt=entry.salts[:SALT_BYTES])
     if tier is Tier.PRIVATE:
         revealed = replace(revealed, private=ForOwner(entry.digest), private_salt=entry.salts[SALT_BYTES:])
     return revealed
+
+
+def _declares_gap(entry: Entry) -> bool:
+    return entry.kind is Kind.DECISION and read_gap(entry.permit) is not None
 
 
 def is_export(path: Path) -> bool:

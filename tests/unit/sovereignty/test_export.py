@@ -15,6 +15,8 @@ from swarm.errors import StateError
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.export import check_export, is_export, write_export
 from swarm.sovereignty.entry import Tier
+from swarm.sovereignty.gaps import Gap
+from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from tests.long import example_count
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, PeerWithLedger, forge_ledger
@@ -65,6 +67,24 @@ def test_an_export_verifies_against_the_head(
     assert report.size == SIGNED_ENTRIES
     assert report.root == head.root
     assert audit(ada.path, (), None).root != head.root, "the ledger has grown since"
+
+
+@pytest.mark.parametrize("kinds", [ALL_KINDS, ONLY_UPDATES], ids=["all", "updates"])
+def test_a_public_export_shows_a_gap_but_no_other_decision(
+    ada: PeerWithLedger, export: Path, kinds: frozenset[Kind]
+) -> None:
+    gap = Gap(kept_entries=5, signed_entries=9, first_round=3, last_round=6, since_s=0, until_s=60)
+    with Ledger(ada.path, lambda: 0.0) as ledger:
+        ledger.note(b"", gap.line)
+        ledger.note(b"", "sandbox/none")
+    ada.sign()
+
+    write_export(ada.path, export, Tier.PUBLIC, kinds)
+    report = check_export(export, ADA.peer_id)
+
+    assert report.faults == ()
+    assert gap.description in report.summary
+    assert "sandbox/none" not in export.read_text()
 
 
 @pytest.mark.parametrize("tier", Tier)
