@@ -10,7 +10,6 @@ trains only LoRA matrices, on top of frozen weights that a peer holds in bf16 or
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 
 from peers.machine import wear
 from peers.machine.accelerator import FrozenFormat, MemoryMode, MemoryModeChoice
@@ -20,10 +19,9 @@ from peers.machine.needs import Needs, needs_of
 from peers.machine.resources import Resources
 from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_mbit_s, format_size
-from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
-from swarm.errors import CharterError, DeviceError, UsageError
+from swarm.errors import DeviceError, UsageError
 
 REFERENCE_BPS = 100e6
 """The speed that is assumed for a link whose speed is unknown."""
@@ -89,17 +87,16 @@ def hypothetical_peer(gpu_gb: float, memory_gb: float) -> PlannedPeer:
     )
 
 
-def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
+def check_fit(charter: Charter, planned: PlannedPeer, text_bytes: int = 0) -> list[str]:
     """Refuse a run that cannot work on this machine, and return warnings for one that can.
+
+    Args:
+        text_bytes: the most of the run's text that the peer will keep on its disk.
 
     Raises:
         DeviceError: something is too small. The message says what would help.
         UsageError: the upload limit is too low, or the memory mode or the precision is not available.
     """
-    try:
-        charter = files.read(charter_path).charter
-    except CharterError:
-        return []  # the node reports the error
     _check_memory_mode(charter, planned.setup)
     _check_precision(charter, planned.setup)
     needs = planned.needs(charter)
@@ -117,7 +114,17 @@ def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
         if not planned.anyway:
             causes = filter(None, (*shortfalls, planned.resources.accelerator_warning))
             raise DeviceError(f"{'; '.join(causes)} (--anyway starts all the same)")
-    return shortfalls + _warnings(charter, planned, comparisons)
+    return shortfalls + _warnings(charter, planned, comparisons) + _warn_of_text(needs, planned.resources, text_bytes)
+
+
+def _warn_of_text(needs: Needs, resources: Resources, text_bytes: int) -> list[str]:
+    """Warn if the run's text does not fit beside the state. It arrives shard by shard, so the peer may still start."""
+    needed_bytes = needs.disk_bytes + text_bytes
+    if not text_bytes or resources.disk_bytes is None or needed_bytes <= resources.disk_bytes:
+        return []
+    remedy = "lower --data-disk, or put --state on a larger disk"
+    comparison = Comparison("disk with its text", needed_bytes, resources.disk_bytes, remedy)
+    return [f"{comparison.sentence}: {remedy}"]
 
 
 def _tolerate_slow_link(comparison: Comparison) -> Comparison:

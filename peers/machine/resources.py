@@ -13,10 +13,11 @@ import psutil
 
 from peers.machine.accelerator import Device
 from swarm.node.lifecycle import cgroup
+from swarm.node.lifecycle.paths import CORPORA_NAME
 from swarm.platform.machine import allowed_cores
 
-_STATE_PARTS = ("snapshots", "results", "residual", "shared-base", "download")
-"""The parts of a peer's state folder that grow with the model."""
+_STATE_PARTS = ("snapshots", "results", "residual", "shared-base", "download", CORPORA_NAME)
+"""The parts of a peer's state folder that grow with the model, or with the run's text."""
 _DEFAULT_ROUTE = "00000000"
 
 

@@ -28,7 +28,7 @@ from peers.running.admission import (
 )
 from peers.running.messages import describe_event
 from peers.running.options import PeerOptions
-from peers.running.run_summary import estimate_lines, summarise_run
+from peers.running.run_summary import estimate_lines, kept_text_bytes, summarise_run
 from peers.running.screen import Screen
 from peers.running.text_terms import describe_votes, warn_of_repetition
 from swarm.chain.run import Run
@@ -89,7 +89,7 @@ def ask_to_join(
 
     planned = _with_link_speed(planned, findings, node.upload_bps)
     planned = replace(planned, is_returning=(state / INVITE_NAME).exists() or bool(snapshot_rounds(state)))
-    screen.warn(check_fit(state / CHARTER_NAME, planned))
+    screen.warn(check_fit(charter, planned, kept_text_bytes(options, charter)))
     screen.warn(findings.notes)
     if findings.clock:
         screen.warn(text for text, _ in describe_event(findings.clock))

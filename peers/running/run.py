@@ -24,11 +24,13 @@ from peers.models.hub import has_weights
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor, withdrawals
 from peers.running.exposed_keys import warn_of_exposed_keys
+from peers.running.local_runs import LocalRun
 from peers.running.local_text import JobText, OwnText, read_local_text
 from peers.running.offline_rest import OfflineRest, ask_whether_rest_is_over
 from peers.running.options import PeerOptions, monthly_bytes
 from peers.running.pausing import parse_hours
 from peers.running.power.manager import PowerManager
+from peers.running.run_summary import kept_text_bytes
 from peers.running.schedule import Schedule
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer
@@ -36,6 +38,7 @@ from peers.running.trainer_launch import TrainerLaunch
 from peers.terminal.figures import format_size
 from swarm import events
 from swarm.charter import files
+from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.clock import process_s
@@ -125,7 +128,7 @@ class _Session:
             except _SettingsOutdatedError:
                 pass  # The node has fetched a charter that needs other settings, so start again with those.
 
-            charter = files.read(self._charter_file).charter
+            charter = _read_charter(self._state)
             self._adapt_to(charter)
             consent.ask_for_consent(self._options, charter, self._planned, self._screen, _label_of(self._text))
             return self._run_on_schedule(first_peer=None)
@@ -171,7 +174,7 @@ class _Session:
         self._prepare_local_files()
 
         devices_before = self._training.options.devices
-        charter = _try_read_charter(self._charter_file)
+        charter = _try_read_charter(self._state)
         if charter:
             self._adapt_to(charter)
         if early_peer is not None and self._training.options.devices != devices_before:
@@ -253,10 +256,10 @@ class _Session:
 
     def _check_charter(self) -> Charter | None:
         """Check that this machine suits the stored charter, and return the charter if it can be read."""
-        charter = _try_read_charter(self._charter_file)
+        charter = _try_read_charter(self._state)
         if charter:
             cluster.check_run(self._options, charter)
-            self._screen.warn(check_fit(self._charter_file, self._planned))
+            self._screen.warn(check_fit(charter, self._planned, kept_text_bytes(self._options, charter)))
             consent.report_disk_wear(charter, self._planned, self._screen)
             self._screen.warn(warn_of_worldwide_updates(_label_of(self._text), charter))
         return charter
@@ -276,6 +279,10 @@ class _Session:
                 needs_consent = consent.needs_worldwide_consent(self._options, charter, _label_of(self._text))
                 is_outdated = needed != (self._node, self._training) or (needs_consent and self._screen.can_ask)
 
+        if isinstance(stamped.event, events.RulesInForce):  # An amendment may change how often a round writes.
+            charter = _try_read_charter(self._state)
+            if charter:
+                self._schedule.write_cap.plan(charter, self._planned)
         if isinstance(stamped.event, events.TrainingProgress):
             self._schedule.contention.has_stepped = True
         self._schedule.write_cap.see(stamped.event)
@@ -338,10 +345,16 @@ def _label_of(text: OwnText | JobText | None) -> Label:
     return Label.OPEN if text is None else text.label
 
 
-def _try_read_charter(path: Path) -> Charter | None:
-    """Return the stored charter, or None if the node has yet to fetch it or will report what is wrong with it."""
+def _read_charter(state: Path) -> Charter:
+    """Return the charter in a state folder, with the amendments that its node has seen."""
+    founding_rules = Rules.genesis(files.read(state / CHARTER_NAME).charter)
+    return LocalRun(founding_rules.run_id, (state,)).apply_documents(founding_rules).charter
+
+
+def _try_read_charter(state: Path) -> Charter | None:
+    """Return that charter, or None if the node has yet to fetch it or will report what is wrong with it."""
     with suppress(CharterError, UsageError):
-        return files.read(path).charter
+        return _read_charter(state)
     return None
 
 

@@ -54,11 +54,7 @@ def summarise_run(
     role_line = f"{_describe_role(options, planned, verdict)}. It takes {format_size(needs.memory_bytes)} of memory."
     text_line = _describe_text(options)
 
-    text_bytes = 0
-    if options.takes_corpora:
-        text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), options.data_disk * 1e9)
-    elif options.takes_replay and charter.data.replay is not None:
-        text_bytes = min(charter.data.replay.bytes, options.data_disk * 1e9)
+    text_bytes = kept_text_bytes(options, charter)
     # The base from before the peer's own data is no need, because it is given up if the disk is tight.
     kept_base_bytes = Run(charter).state_bytes if _keeps_bases(options) else 0
     disk_bytes = needs.disk_bytes + text_bytes + kept_base_bytes
@@ -82,6 +78,16 @@ def summarise_run(
 
     is_useful = is_fast_enough or options.no_trainer or options.cluster is not None
     return [run_line, role_line, text_line, cost_line], is_useful
+
+
+def kept_text_bytes(options: PeerOptions, charter: Charter) -> int:
+    """Return the most of the run's text that the peer keeps on its disk."""
+    text_bytes = 0
+    if options.takes_corpora:
+        text_bytes = sum(corpus.bytes for corpus in charter.data.corpora)
+    elif options.takes_replay and charter.data.replay is not None:
+        text_bytes = charter.data.replay.bytes
+    return min(text_bytes, round(options.data_disk * 1e9))
 
 
 def _keeps_bases(options: PeerOptions) -> bool:

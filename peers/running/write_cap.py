@@ -30,6 +30,7 @@ class WriteCap:
 
     def plan(self, charter: Charter, planned: PlannedPeer) -> None:
         """Take the sizes of the writes from a charter, if the cap applies to this peer."""
+        self._round_bytes = self._start_bytes = 0
         if planned.has_write_cap(charter):
             vectors = footprint(charter, planned.needs(charter).placement, has_trainer=planned.setup.has_trainer)
             self._round_bytes = vectors.written_bytes

@@ -19,8 +19,8 @@ from peers.machine.resources import measure_resources
 from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
 from tests.long import LONG
-from tests.processes.credentials import Credentials
 from tests.simulated_device.nvml import SimulatedNvml
+from tests.unit.peers.machine.charters import large_charter
 from tests.unit.peers.machine.fake_machine import (
     CUDA_BUILD,
     INTEL_VENDOR,
@@ -130,7 +130,7 @@ def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
     assert "NVIDIA card has no device file: install NVIDIA's driver" in device.warning
     # The user sees it among the warnings about whether the run fits this machine.
     peer = PlannedPeer(resources=measure_resources(tmp_path, device), anyway=True)
-    assert device.warning in check_fit(Credentials(tmp_path / "credentials").charter_path, peer)
+    assert device.warning in check_fit(large_charter(), peer)
 
 
 def test_user_who_asks_for_the_cpu_gets_no_warning_about_a_card(tmp_path: Path) -> None:

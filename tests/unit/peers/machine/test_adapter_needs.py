@@ -8,7 +8,6 @@ whether it saves memory by activation checkpointing.
 import json
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -42,17 +41,10 @@ def gpu_setup(size_gb: int, **choices: object) -> TrainerSetup:
     return replace(TrainerSetup(on_accelerator=True, device_bytes=size_gb * GB), **choices)
 
 
-@pytest.fixture
-def charter_path(monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A path from which `LLAMA_8B_RUN` is read, although no such file exists."""
-    monkeypatch.setattr("swarm.charter.files.read", lambda _: SimpleNamespace(charter=LLAMA_8B_RUN))
-    return Path("charter.toml")
-
-
-def check_fit_on_pc(charter_path: Path, gpu_gb: int, **choices: object) -> list[str]:
+def check_fit_on_pc(gpu_gb: int, **choices: object) -> list[str]:
     """Return the warnings that a PC with 16 GB of memory and this GPU gets, or raise its refusal."""
     resources = Resources(memory_bytes=16 * GB, accelerator_bytes=gpu_gb * GB)
-    return check_fit(charter_path, PlannedPeer(resources=resources, setup=gpu_setup(gpu_gb, **choices)))
+    return check_fit(LLAMA_8B_RUN, PlannedPeer(resources=resources, setup=gpu_setup(gpu_gb, **choices)))
 
 
 @LONG
@@ -117,22 +109,22 @@ def test_a_cpu_multiplies_a_float16_checkpoint_in_float32() -> None:
     assert choose_adapter_layout(charter, TrainerSetup()).precision == "fp32"
 
 
-def test_card_that_fits_is_warned_only_about_a_useless_option(charter_path: Path) -> None:
-    assert check_fit_on_pc(charter_path, gpu_gb=12) == []
-    assert "--split parts has no effect" in check_fit_on_pc(charter_path, gpu_gb=12, split="parts")[0]
+def test_card_that_fits_is_warned_only_about_a_useless_option() -> None:
+    assert check_fit_on_pc(gpu_gb=12) == []
+    assert "--split parts has no effect" in check_fit_on_pc(gpu_gb=12, split="parts")[0]
 
 
-def test_an_adapter_run_takes_any_precision_but_fp16(charter_path: Path) -> None:
+def test_an_adapter_run_takes_any_precision_but_fp16() -> None:
     assert choose_adapter_layout(LLAMA_8B_RUN, gpu_setup(24, precision="fp32")).precision == "fp32"
     with pytest.raises(UsageError, match="--precision fp16 is not for adapter runs"):
-        check_fit_on_pc(charter_path, gpu_gb=12, precision="fp16")
+        check_fit_on_pc(gpu_gb=12, precision="fp16")
 
 
-def test_a_refusal_names_what_would_fit(charter_path: Path) -> None:
+def test_a_refusal_names_what_would_fit() -> None:
     with pytest.raises(DeviceError, match="it fits with --frozen nf4"):
-        check_fit_on_pc(charter_path, gpu_gb=12, frozen="bf16")
+        check_fit_on_pc(gpu_gb=12, frozen="bf16")
     with pytest.raises(DeviceError, match=r"needs 9\.\d GB of the accelerator's memory.*a larger accelerator, or"):
-        check_fit_on_pc(charter_path, gpu_gb=8)
+        check_fit_on_pc(gpu_gb=8)
 
 
 def test_doctor_reports_the_precision_of_the_frozen_weights(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ from swarm.node.lifecycle.cgroup import vector_budget_bytes
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.storage.placement import IN_FILES, IN_MEMORY, PLACEMENTS
 from tests.lab.sizes.cases import CASES, Case
-from tests.unit.peers.machine.charters import change_training, large_charter, write_signed_charter
+from tests.unit.peers.machine.charters import change_training, large_charter
 
 GB = 10**9
 
@@ -175,22 +175,22 @@ def test_users_own_trainer_has_no_memory_mode() -> None:
     assert needs_of(RUN_1B, setup).memory_mode is None
 
 
-def test_impossible_memory_mode_or_limit_is_refused_with_a_remedy(tmp_path: Path) -> None:
-    charter_path = write_signed_charter(tmp_path, large_charter())
+def test_impossible_memory_mode_or_limit_is_refused_with_a_remedy() -> None:
+    charter = large_charter()
     small_gpu = hypothetical_peer(gpu_gb=12, memory_gb=64)
     no_gpu = hypothetical_peer(gpu_gb=0, memory_gb=64)
     private_no_gpu = replace(no_gpu, setup=replace(no_gpu.setup, is_private=True))
 
     with pytest.raises(DeviceError, match="it fits in lean mode: leave out --memory-mode"):
-        check_fit(charter_path, small_gpu.with_memory_mode("float32"))
+        check_fit(charter, small_gpu.with_memory_mode("float32"))
     with pytest.raises(UsageError, match="the CPU trains here"):
-        check_fit(charter_path, no_gpu.with_memory_mode("streamed"))
+        check_fit(charter, no_gpu.with_memory_mode("streamed"))
     with pytest.raises(UsageError, match="differential privacy"):
-        check_fit(charter_path, private_no_gpu.with_memory_mode("lean"))
+        check_fit(charter, private_no_gpu.with_memory_mode("lean"))
     with pytest.raises(UsageError, match="differential privacy trains all weights in fp32"):
-        check_fit(charter_path, replace(no_gpu, setup=replace(private_no_gpu.setup, precision="bf16")))
+        check_fit(charter, replace(no_gpu, setup=replace(private_no_gpu.setup, precision="bf16")))
     with pytest.raises(DeviceError, match=r"--memory-gb allows 7\.0 GB: raise --memory-gb"):
-        check_fit(charter_path, hypothetical_peer(gpu_gb=0, memory_gb=7))
+        check_fit(charter, hypothetical_peer(gpu_gb=0, memory_gb=7))
 
 
 def fake_memory(monkeypatch: pytest.MonkeyPatch, container_left_bytes: int | None) -> None:
@@ -298,7 +298,7 @@ def gemma_run(**text_config: int) -> Charter:
 
 
 @pytest.mark.parametrize("setting", ["hidden_size_per_layer_input", "num_kv_shared_layers"])
-def test_model_with_non_sequential_layers_cannot_be_streamed(setting: str, tmp_path: Path) -> None:
+def test_model_with_non_sequential_layers_cannot_be_streamed(setting: str) -> None:
     """With either setting, a layer takes more than the previous layer's output."""
     sequential = gemma_run(**{setting: 0})
     non_sequential = gemma_run(**{setting: 8})
@@ -308,6 +308,5 @@ def test_model_with_non_sequential_layers_cannot_be_streamed(setting: str, tmp_p
     assert must_stream.fit(non_sequential) is Fit.TOO_SMALL
     assert fallback_memory_modes(non_sequential, hypothetical_peer(gpu_gb=32, memory_gb=32).setup) == ("lean",)
 
-    charter_path = write_signed_charter(tmp_path, msgspec.structs.replace(large_charter(), model=non_sequential.model))
     with pytest.raises(UsageError, match="layers of this model take more"):
-        check_fit(charter_path, must_stream.with_memory_mode("streamed"))
+        check_fit(non_sequential, must_stream.with_memory_mode("streamed"))

@@ -131,8 +131,8 @@ def test_8_bit_state_saves_nothing_on_the_embedding() -> None:
     assert full_bytes - reduced_bytes == pytest.approx(SAVED_BY_8_BIT_STATE * other_parameters)
 
 
-def test_too_small_card_is_refused_and_a_busy_one_is_waited_for(tmp_path: Path) -> None:
-    charter_path = write_signed_charter(tmp_path, large_charter())
+def test_too_small_card_is_refused_and_a_busy_one_is_waited_for() -> None:
+    charter = large_charter()
     needed_bytes = needs_of(large_charter(), ON_GPU).accelerator_bytes
 
     def check_card(*, total: float, free: float) -> list[str]:
@@ -142,7 +142,7 @@ def test_too_small_card_is_refused_and_a_busy_one_is_waited_for(tmp_path: Path) 
             accelerator_bytes=round(total * needed_bytes),
             accelerator_free_bytes=round(free * needed_bytes),
         )
-        return check_fit(charter_path, PlannedPeer(resources=resources, setup=ON_GPU))
+        return check_fit(charter, PlannedPeer(resources=resources, setup=ON_GPU))
 
     with pytest.raises(DeviceError, match="take a larger accelerator"):
         check_card(total=0.95, free=0.9)
@@ -205,20 +205,20 @@ def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
     assert with_one_checkpoint.needs(charter).disk_bytes < peer.needs(charter).disk_bytes
 
 
-def test_run_that_does_not_fit_is_refused_with_a_remedy(tmp_path: Path) -> None:
-    charter_path = write_signed_charter(tmp_path, large_charter())
+def test_run_that_does_not_fit_is_refused_with_a_remedy() -> None:
+    charter = large_charter()
     small = Resources(memory_bytes=8 * GB, disk_bytes=1000 * GB)
     large = Resources(memory_bytes=100 * GB, disk_bytes=1000 * GB)
 
     refusal = r"needs 3\d\.\d GB of free memory, and this machine has 8\.0 GB: .*more memo"
     with pytest.raises(DeviceError, match=refusal):
-        check_fit(charter_path, PlannedPeer(resources=small))
+        check_fit(charter, PlannedPeer(resources=small))
 
     # The option --anyway turns the refusal into a warning.
-    (warning,) = check_fit(charter_path, PlannedPeer(resources=small, anyway=True))
+    (warning,) = check_fit(charter, PlannedPeer(resources=small, anyway=True))
     assert "8.0 GB" in warning
 
-    assert check_fit(charter_path, PlannedPeer(resources=large)) == []
+    assert check_fit(charter, PlannedPeer(resources=large)) == []
 
 
 def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(

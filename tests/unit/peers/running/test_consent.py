@@ -24,14 +24,17 @@ from peers.running.options import PeerOptions
 from peers.running.run import ask_to_take_part
 from peers.running.run_summary import summarise_run
 from swarm import events
-from swarm.charter.manifest import Region, SecureSum, Training
+from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Corpus, Region, SecureSum, Training
 from swarm.charter.needs import with_needs
 from swarm.node.lifecycle.preflight_process import Findings
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.worldwide import travels_worldwide
+from swarm.storage.document_files import file_name
 from swarm.storage.placement import IN_FILES, IN_MEMORY
-from tests.governing import change_charter
+from tests.governing import change_charter, make_amendment
 from tests.simulated.acceptance.gated_peer import dataset_table, write_data_folder
+from tests.unit.charter import samples
 from tests.unit.peers.machine.charters import large_charter
 from tests.unit.peers.running.command_lines import BY_INVITE_AND_BY_ADDRESS, INVITE
 from tests.unit.peers.running.members_machine import KEY_FILE, PASSPORT_FILE, PEER, MembersMachine, StartedPeer
@@ -151,6 +154,55 @@ def test_question_about_disk_writes_defaults_to_no(pc: MembersMachine, run_locat
     assert agreed.exit_code == 0
     (peer,) = pc.started
     assert_trains_on_one_gpu(peer, placement=IN_FILES)
+
+
+def amend(**tables: object) -> None:
+    """Put an amendment into the state folder, as a node does that has received one."""
+    members = (samples.ADA, samples.BO, samples.CY)
+    amendment = make_amendment(Rules.genesis(CHARTER), members, **tables)
+    Path("state/governance").mkdir(parents=True, exist_ok=True)
+    Path("state/governance", file_name(amendment)).write_bytes(amendment)
+
+
+@BY_INVITE_AND_BY_ADDRESS
+def test_the_machine_must_fit_the_amended_charter(pc: MembersMachine, run_locator: str) -> None:
+    options = f"{run_locator} {AMPLE_MEMORY} --upload-limit 200"
+    pc.start(options)
+
+    amend(deadlines={"ceiling_s": CHARTER.deadlines.ceiling_s / 4})
+
+    assert "rounds do not wait for a peer that sends less than" in pc.run(options).stderr
+
+
+def test_the_write_cap_follows_an_amendment_while_the_peer_runs(
+    pc: MembersMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Contention, "watch", lambda *_: None)  # It would watch for games for ever.
+    peer = pc.start(f"{INVITE} {SCARCE_MEMORY} --machine shared").supervisor
+    one_round = events.Stamped(at=0, event=events.CaughtUp(from_round=1, to_round=2, replayed=True))
+    peer.announce(one_round)
+    counted_writes = Path("state/writes.json").read_bytes()
+
+    amend(training={"round_seconds": 86_400.0})  # One round a day wears no disk.
+    peer.announce(events.Stamped(at=0, event=events.RulesInForce(round=2, epoch=1, revocations=0)))
+    peer.announce(one_round)
+
+    assert Path("state/writes.json").read_bytes() == counted_writes
+
+
+def test_a_disk_without_room_for_the_runs_text_is_warned_of(
+    hardware: Hardware, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(configs, "measure_resources", lambda *_: Resources(memory_bytes=64 * GB, disk_bytes=500 * GB))
+    corpus = Corpus(name="web", digest="c" * 64, bytes=1000 * GB, tokens=10**9, licences=("CC0-1.0",))
+    charter = change_charter(CHARTER, model={"tokenizer_digest": "d" * 64}, data={"corpora": (corpus,)})
+    monkeypatch.setattr("peers.running.supervisor.Peer.begin", lambda _: None)  # It would start a real trainer.
+    volunteer = MembersMachine(monkeypatch, with_needs(charter), "join")
+
+    assert "lower --data-disk" not in volunteer.run(f"{INVITE} --state state").stdout
+    assert "lower --data-disk" in volunteer.run(f"{INVITE} --state state --data-disk 490").stdout
+    assert len(volunteer.started) == 2
 
 
 @pytest.fixture

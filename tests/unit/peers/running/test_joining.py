@@ -24,20 +24,14 @@ from swarm.node.lifecycle.preflight_process import Findings
 from tests.command_line import tapestry
 from tests.governing import change_charter
 from tests.unit.peers.cli.invoking import expect_usage_error
-from tests.unit.peers.machine.charters import write_signed_charter
 from tests.unit.peers.running.command_lines import INVITE
 from tests.unit.peers.running.samples import CHARTER, THIS_PEER, describe_costs
 
 LARGE_MACHINE = Resources(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
 
 
-@pytest.fixture
-def charter_file(tmp_path: Path) -> Path:
-    return write_signed_charter(tmp_path, CHARTER)
-
-
-def test_a_large_machine_fits_without_warnings(charter_file: Path) -> None:
-    assert check_fit(charter_file, PlannedPeer(resources=LARGE_MACHINE)) == []
+def test_a_large_machine_fits_without_warnings() -> None:
+    assert check_fit(CHARTER, PlannedPeer(resources=LARGE_MACHINE)) == []
 
 
 @pytest.mark.parametrize(
@@ -48,26 +42,26 @@ def test_a_large_machine_fits_without_warnings(charter_file: Path) -> None:
         pytest.param(replace(LARGE_MACHINE, link_bps=10.0), "link", id="link"),
     ],
 )
-def test_too_small_machine_is_refused_with_a_remedy(charter_file: Path, resources: Resources, remedy: str) -> None:
+def test_too_small_machine_is_refused_with_a_remedy(resources: Resources, remedy: str) -> None:
     with pytest.raises(DeviceError, match=remedy):
-        check_fit(charter_file, PlannedPeer(resources=resources))
+        check_fit(CHARTER, PlannedPeer(resources=resources))
 
 
-def test_too_low_an_upload_limit_is_refused(charter_file: Path) -> None:
+def test_too_low_an_upload_limit_is_refused() -> None:
     with pytest.raises(UsageError, match="--upload-limit"):
-        check_fit(charter_file, PlannedPeer(resources=LARGE_MACHINE, upload_bps=10))
+        check_fit(CHARTER, PlannedPeer(resources=LARGE_MACHINE, upload_bps=10))
 
 
-def test_a_returning_machine_is_only_warned_of_its_link_but_still_needs_memory(charter_file: Path) -> None:
+def test_a_returning_machine_is_only_warned_of_its_link_but_still_needs_memory() -> None:
     slow_link = Resources(memory_bytes=10**11, link_bps=10.0)
     little_memory = replace(slow_link, memory_bytes=10**8)
 
-    (warning,) = check_fit(charter_file, PlannedPeer(resources=slow_link, is_returning=True))
+    (warning,) = check_fit(CHARTER, PlannedPeer(resources=slow_link, is_returning=True))
 
     assert "link speed" in warning
     assert "has taken part before" in warning
     with pytest.raises(DeviceError, match="memory"):
-        check_fit(charter_file, PlannedPeer(resources=little_memory, is_returning=True))
+        check_fit(CHARTER, PlannedPeer(resources=little_memory, is_returning=True))
 
 
 def test_estimate_lists_what_taking_part_costs() -> None:
