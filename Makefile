@@ -122,11 +122,13 @@ lab: ## lists the long experiments of tests/lab/labs.toml and their stale result
 	$(BIN)/uv pip install --quiet --python $(@D) --requirement $<
 	@touch $@
 
-# torchft is only a competitor too. It finds PyTorch and Tapestry in .venv, behind its own packages.
-.cache/torchft/.ready: tests/lab/shakespeare/requirements.txt | $(READY)
-	$(BIN)/python -m venv --clear --without-pip $(@D)
-	echo torch | $(BIN)/uv pip install --quiet --python $(@D) --requirement $< --excludes -
-	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/*/site-packages)')" > $$(echo $(@D)/lib/*/site-packages)/tapestry.pth
+# torchft is only a competitor too. It has no build for Python 3.14, so it gets 3.13 with the libraries of .venv.
+.cache/torchft/.ready: tests/lab/shakespeare/requirements.txt constraints.txt | $(READY)
+	$(BIN)/uv venv --quiet --clear --python 3.13 $(@D)
+	{ $(BIN)/python -c 'import torch; print("torch==" + torch.__version__.partition("+")[0])'; \
+		grep -vE '^(opentelemetry|importlib-metadata|protobuf|grpcio)' constraints.txt; } > $(@D)/constraints.txt
+	$(BIN)/uv pip install --quiet --python $(@D) --requirement $< --requirement pyproject.toml \
+		--constraint $(@D)/constraints.txt
 	@touch $@
 
 # Jupyter stands for a user's own environment, which the notebook must leave as it is.

@@ -20,6 +20,7 @@ import torch
 from benchmarks.harness import BenchError, print_progress
 from benchmarks.scaling.pool import cache_key
 from swarm.platform.posix.processes import tie_to_parent
+from tests.lab.shakespeare.backport import write_backport
 from tests.lab.shakespeare.measuring import Outcome
 from tests.lab.shakespeare.recipes import NanoGpt
 from tests.lab.shakespeare.task import new_model
@@ -42,7 +43,7 @@ class IsolatedJob(Protocol):
     sources: tuple[str, ...]
     """The modules and packages whose code decides the result."""
     python: str
-    """The interpreter that has the job's libraries."""
+    """The interpreter that has the job's libraries. If that is not this one, it runs a backport of the source."""
     library: str
     """The version of a rival's library, if there is one."""
 
@@ -78,10 +79,15 @@ def _run_in_namespaces(job: IsolatedJob, label: str, work: Path) -> None:
     work.mkdir(parents=True)
     (work / _JOB_FILE).write_bytes(msgspec.json.encode(job))
 
+    source = ROOT
+    if job.python != sys.executable:
+        source = work / "source"
+        write_backport(source)
+
     as_root = ("--map-root-user",) if os.geteuid() else ()
     program = (job.python, "-m", __name__, type(job).__module__, type(job).__name__)
     command = (*_NAMESPACES, *as_root, "sh", "-c", _SET_UP, "sh", *program)
-    environment = ENVIRONMENT | {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(work), "GLOO_SOCKET_IFNAME": "lo"}
+    environment = ENVIRONMENT | {"PYTHONPATH": str(source), "XDG_STATE_HOME": str(work), "GLOO_SOCKET_IFNAME": "lo"}
     with (work / _LOG_FILE).open("wb") as log:
         try:
             subprocess.run(

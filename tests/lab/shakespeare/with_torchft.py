@@ -1,7 +1,7 @@
 """Trains with four replicas of torchft's `DiLoCo` over gloo, and its lighthouse server.
 
 Replicas wait for each averaging, which is best for the loss. They send float32, because torchft quantises only on GPUs.
-torchft is no dependency of this project, so this job runs in an environment of its own.
+torchft is no dependency of this project, so this job runs in an environment of its own, with Python 3.13.
 """
 
 from datetime import timedelta
