@@ -116,7 +116,7 @@ class PrivateSteps:
             raise PolicyError(
                 f"the charter's delta ({budget.delta:g}) is not below 1 over the number of {budget.unit}s here: a "
                 f"guarantee with it would allow to publish one of them. Train on fewer than {1 / budget.delta:,.0f} "
-                f"{budget.unit}s, or found a new run with a smaller --privacy-delta"
+                f"{budget.unit}s, or begin a new run with a smaller delta (`tapestry found --privacy-delta X`)"
             )
         account.count_in(budget.unit)
         self._model = model
