@@ -5,6 +5,7 @@ import hashlib
 import signal
 import time
 import traceback
+from asyncio import base_events
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -12,11 +13,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from multiprocessing import get_context
+from types import FrameType
 
 from tests.summary import Spread
 
 _ALARM_AGAIN_S = 5.0
 """The alarm repeats, so that it also interrupts a loop that continues while its tasks are being cancelled."""
+_ALARM_POSTPONED_S = 0.001
 _SEEDS_PER_PROGRESS_LINE = 50
 YOUNG_OBJECTS = 50_000
 """New objects between two garbage collections. A simulated swarm makes many, and few of them are in cycles."""
@@ -56,8 +59,13 @@ def processor_time_limit(limit_s: float) -> Generator[None]:
     """
     overdue: OverdueError | None = None
 
-    def raise_overdue(_signal: int, _frame: object) -> None:
+    def raise_overdue(_signal: int, frame: FrameType | None) -> None:
         nonlocal overdue
+        if frame is not None and frame.f_code.co_filename == base_events.__file__:
+            # In Python 3.14, the backward jump of the loop in `run_forever` lies outside its `try`. An error raised
+            # there skips the clean-up, after which this thread can never run another event loop.
+            signal.setitimer(signal.ITIMER_PROF, _ALARM_POSTPONED_S, _ALARM_AGAIN_S)
+            return
         overdue = OverdueError(f"no end after {limit_s:g} s of computing")
         raise overdue
 

@@ -6,11 +6,13 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from benchmarks.memory_network import VirtualDeadlockError
+from benchmarks.memory_network.virtual_time import VirtualTimeLoop
 from tests.long import LONG
 from tests.paths import ROOT
 from tests.simulated.chaos.schedules import recovery
@@ -82,6 +84,21 @@ def test_timeout_is_reported_even_if_its_alarm_causes_another_error() -> None:
                 pass
         except OverdueError:
             raise VirtualDeadlockError("a task was interrupted and never resumed") from None
+
+
+def test_time_limit_leaves_no_event_loop_running() -> None:
+    def keep_busy(loop: VirtualTimeLoop) -> None:
+        loop.call_soon(keep_busy, loop)
+
+    # The alarm strikes at a random instruction, and about one in ten of those would skip the loop's clean-up.
+    for _ in range(100):
+        with closing(VirtualTimeLoop()) as loop:
+            keep_busy(loop)
+            with pytest.raises(OverdueError), processor_time_limit(0.005):
+                loop.run_forever()
+
+        with pytest.raises(RuntimeError, match="no running event loop"):
+            asyncio.get_running_loop()
 
 
 def fake_play_that_fails_seed_3(seed: int) -> Outcome:
