@@ -58,7 +58,7 @@ def follow_tutorial(
             assert event.crossed == "masked"
 
     # The build finds Berlin's text, country and steps in the state folder.
-    build = run_json(*tutorial.build_arguments("berlin"))
+    build = run_json(*tutorial.build_arguments)
     assert (build["member"], build["jurisdiction"]) == ("berlin", "DE")
     assert build["auto"]["run_steps"] >= 10 * exported["round"]
     loss = build["auto"]["texts"][0]["loss"]
@@ -103,7 +103,7 @@ def test_tutorial_commands_tune_a_tiny_model(slow_steps: SlowSteps, cleanup: Exi
 
     reports = follow_tutorial(tutorial, slow_steps, cleanup, round_limit_s=LIMIT_S)
 
-    untrained = run_json("eval", model, "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
+    untrained = run_json("eval", model, "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=2048")
     assert reports["eval"]["loss"] < untrained["loss"] - 0.05
     assert reports["eval"]["tokens"] == untrained["tokens"]
     assert reports["sample"]["chat"]

@@ -42,10 +42,10 @@ def run_watched(arguments: Sequence[str]) -> dict[str, Any]:
     return {"report": json.loads(output)["auto"], "used": msgspec.to_builtins(watch.used)}
 
 
-def measure_member(folder: Path, tutorial: Tutorial, name: str, fresh: dict[str, list[Pair]]) -> dict[str, Any]:
-    """Build a member's model, train alone, and compare the two."""
-    arguments = tutorial.build_arguments(name)
-    build = Path(arguments[2])
+def measure_member(folder: Path, name: str, fresh: dict[str, list[Pair]]) -> dict[str, Any]:
+    """Build a member's model with the defaults, train alone, and compare the two."""
+    build = Path(f"{name}-build")
+    arguments = ["build", "auto", str(build), "--base", name]
     built = load_or_compute(folder / f"{name} builds.json", run_watched, arguments)
     alone = load_or_compute(folder / f"{name} trains alone.json", run_watched, [*arguments, "--alone"])
 
@@ -103,7 +103,7 @@ def main() -> int:
     run = load_or_compute(folder / "run.json", watched_run.train, tutorial)
     os.chdir(folder / tutorial.folder)
     fresh = {name: texts.held_out[_USED_ANSWERS:] for name, texts in fetch_conversations().items()}
-    members = {name: measure_member(folder, tutorial, name, fresh) for name in options.members}
+    members = {name: measure_member(folder, name, fresh) for name in options.members}
     met = {name: bars(member, run["peers"][name]) for name, member in members.items()}
 
     command = f"python -m tests.lab.consortium.builds --members {' '.join(options.members)}"

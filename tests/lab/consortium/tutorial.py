@@ -82,9 +82,10 @@ class Tutorial:
         """Run the page's commands from the export to the audit, and return their JSON documents by command name."""
         return _type(self._after)
 
-    def build_arguments(self, member: str) -> list[str]:
-        """Return the arguments with which a member builds its own model. The page shows Berlin's."""
-        return shlex.split(self._build.replace("berlin", member))[1:]
+    @property
+    def build_arguments(self) -> list[str]:
+        """The arguments with which Berlin builds its own model."""
+        return shlex.split(self._build)[1:]
 
 
 def value_of(option: str, argv: Sequence[str]) -> str:
