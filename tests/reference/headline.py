@@ -34,7 +34,8 @@ def _summarise_equal_tokens() -> _Row:
     sizes = []
     for arm, name in (("ddp-muon", "DDP"), ("torchft", "torchft"), ("hivemind", "hivemind")):
         loss_percent = 100 * (ours.loss / rows[arm].loss - 1)
-        losses.append(f"**{loss_percent:+.1f} %** against {name}")
+        sign = "+" if round(loss_percent, 1) > 0 else ""
+        losses.append(f"**{sign}{loss_percent:z.1f} %** against {name}")
         sizes.append(f"{name} {format_size(rows[arm].sent_bytes_per_peer)}")
     spread_percent = 100 * (max(ours.losses) - min(ours.losses)) / ours.loss
     conditions = f"tiny model, tuned rivals; seeds differ by {spread_percent:.1f} %"
@@ -57,12 +58,11 @@ def _summarise_worth() -> _Row:
     # The last row of one machine is its longest run, which has the tokens of all four peers.
     alone_cpu_s = rows["alone-muon"].cpu_s
     our_cpu_ratio = rows["built-in"].cpu_s / alone_cpu_s
-    ddp_cpu_ratio = rows["ddp-muon"].cpu_s / alone_cpu_s
     return _Row(
         "What 4 peers are worth",
         f"**{format_worth('built-in')} machines** (DDP: {format_worth('ddp-muon')}); with nanoGPT's own loop, "
         f"**{format_worth('own-loops')}** (DDP: {format_worth('ddp-nanogpt')})",
-        f"{our_cpu_ratio:.1f} times the CPU time of one machine on the same tokens (DDP: {ddp_cpu_ratio:.1f})",
+        f"{our_cpu_ratio:.1f} times the CPU time of one machine on the same tokens",
         _format_basis(shakespeare.equal_tokens, page="training", conditions="in tokens, not in time"),
     )
 

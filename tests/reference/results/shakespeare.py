@@ -25,13 +25,16 @@ def equal_tokens() -> Rows:
 
     - The four peers share two cores, so the table does not compare speed. The rivals wait for every averaging, which
       costs them no tokens, while the built-in trainers keep training and get each result late.
-    - Tapestry's losses depend on the machine, because most of its rounds follow the clock. On shared cores, the
-      consortia get their results later than the volunteers, whose trainers run at a lower priority than their nodes.
-    - The rivals were tuned on half the tokens, so their rate can be too high for the whole run. The *bare loop* shows
-      this: it is one process with the built-in trainer's rate and batch. Against it, Muon's worths would be lower.
+    - Tapestry's losses and bytes depend on the machine, because most of its rounds follow the clock, so that slower
+      trainers average more often. On shared cores, the consortia get their results later than the volunteers, whose
+      trainers run at a lower priority than their nodes.
+    - The rivals were tuned on half the tokens, so their rate can be too high for the whole run. The *bare loop* is one
+      process with the built-in trainer's rate and batch, and does about as well as the tuned machine.
+    - Muon's step is costly beside so small a batch, and more so on this CPU, which has no units for bf16.
     - With one peer late and one killed, about three train at a time, so each makes more of the steps.
     - The row *simulator* comes from the code behind [the simulated speed-ups](#what-a-swarm-is-worth), which is given
       the real run's number of rounds and the delay of their results.
+    - Every rank of the tuned DDP repeats Muon's step. That is much of its CPU time, and the ranks could share the work.
     - Bytes include all headers and what servers send. DDP and torchft send float32, and torchft could quantise on GPUs.
     """
     yield report.HEADER
