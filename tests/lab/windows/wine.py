@@ -28,8 +28,11 @@ unsigned char SystemFunction036(void *, unsigned long);
 __declspec(dllexport) int ProcessPrng(void *to, unsigned long long size) { return SystemFunction036(to, size); }
 """
 """Wine 8 lacks the library from which Rust's programs, such as cryptography, take random bytes."""
-_OVERRIDES = "ucrtbase,msvcp140,vcruntime140,vcruntime140_1=n,b;mscoree,mshtml=;winemenubuilder.exe=;winedbg.exe="
-"""Prefers Microsoft's C runtime, which numpy needs, and turns off Wine's downloads, menus and debugger."""
+_OVERRIDES = (
+    "ucrtbase,msvcp140,vcruntime140,vcruntime140_1=n,b",  # numpy needs Microsoft's C runtime.
+    "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",  # This turns off Wine's downloads, menus and debugger.
+    "wbemprox=",  # Wine 8 crashes in the WMI queries of Python's `platform`, which can do without them.
+)
 
 
 def missing_programs() -> list[str]:
@@ -186,7 +189,7 @@ class Wine:
             "UV_TOOL_BIN_DIR": r"C:\bin",
             "WINEPREFIX": self._prefix,
             "WINEDEBUG": "-all",
-            "WINEDLLOVERRIDES": _OVERRIDES,
+            "WINEDLLOVERRIDES": ";".join(_OVERRIDES),
             "WINEPATH": rf"C:\bin;Z:{self._python};Z:{self._python}/Library/bin",
         }
         assignments = [f"{name}={value}" for name, value in variables.items()]
