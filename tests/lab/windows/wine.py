@@ -31,7 +31,7 @@ __declspec(dllexport) int ProcessPrng(void *to, unsigned long long size) { retur
 _OVERRIDES = (
     "ucrtbase,msvcp140,vcruntime140,vcruntime140_1=n,b",  # numpy needs Microsoft's C runtime.
     "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",  # This turns off Wine's downloads, menus and debugger.
-    "wbemprox=",  # Wine 8 crashes in the WMI queries of Python's `platform`, which can do without them.
+    "_wmi.pyd=",  # Wine 8 crashes or hangs in WMI queries, and Python's `platform` can do without them.
 )
 
 
