@@ -28,11 +28,14 @@ unsigned char SystemFunction036(void *, unsigned long);
 __declspec(dllexport) int ProcessPrng(void *to, unsigned long long size) { return SystemFunction036(to, size); }
 """
 """Wine 8 lacks the library from which Rust's programs, such as cryptography, take random bytes."""
-_OVERRIDES = (
-    "ucrtbase,msvcp140,vcruntime140,vcruntime140_1=n,b",  # numpy needs Microsoft's C runtime.
-    "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",  # This turns off Wine's downloads, menus and debugger.
-    "_wmi.pyd=",  # Wine 8 crashes or hangs in WMI queries, and Python's `platform` can do without them.
-)
+_OVERRIDES = "ucrtbase,msvcp140,vcruntime140,vcruntime140_1=n,b;mscoree,mshtml=;winemenubuilder.exe=;winedbg.exe="
+"""Prefers Microsoft's C runtime, which numpy needs, and turns off Wine's downloads, menus and debugger."""
+_SITECUSTOMIZE = """
+import _winapi, sys
+del _winapi.CopyFile2
+sys.modules["_wmi"] = None
+"""
+"""Wine 8 crashes in `CopyFile2` and in WMI queries. Without them, `shutil` and `platform` use their fallbacks."""
 
 
 def missing_programs() -> list[str]:
@@ -79,6 +82,7 @@ class Wine:
     def booted(self) -> Iterator[None]:
         """Keep Wine's server running. It owns all sockets, so call this inside the lab's network namespace."""
         self._copy_tests()
+        (self._python / "Lib/sitecustomize.py").write_text(_SITECUSTOMIZE, encoding="utf-8")
         is_set_up = self.drive / "set-up"
         if not is_set_up.exists():
             with self._server():  # Some settings apply only from the next start on.
@@ -189,7 +193,7 @@ class Wine:
             "UV_TOOL_BIN_DIR": r"C:\bin",
             "WINEPREFIX": self._prefix,
             "WINEDEBUG": "-all",
-            "WINEDLLOVERRIDES": ";".join(_OVERRIDES),
+            "WINEDLLOVERRIDES": _OVERRIDES,
             "WINEPATH": rf"C:\bin;Z:{self._python};Z:{self._python}/Library/bin",
         }
         assignments = [f"{name}={value}" for name, value in variables.items()]
