@@ -59,12 +59,17 @@ def describe_faults(charter: Charter, revoked: Retractions = NO_RETRACTIONS) -> 
         need += f" and {SECURE_MEMBERS} updates"
     if not tolerance.faults:
         return f"{need}; one dishonest member {risk}"
+    # Anybody can be a volunteer, so a dishonest member can cast the volunteers' vote besides its own.
+    if charter.volunteers_may_vote and tolerance.faults == 1:
+        return f"{need}; one dishonest member that also votes as a volunteer {risk}"
 
     spare_votes = tolerance.votes - tolerance.quorum
     if spare_votes == tolerance.faults:
         tolerated = f"{tolerance.faults} may lie or be offline"
     else:
         tolerated = f"{spare_votes} may fail, {tolerance.faults} of them by lying"
+    if charter.volunteers_may_vote:
+        tolerated += " (a member that also votes as a volunteer counts twice)"
     # Attempts can leave a liar out only if three other members remain. A witness has a vote, but no update.
     members = sum(1 for member in charter.members if not revoked.has_member(member))
     if charter.masks_in_groups and members > SECURE_MEMBERS and tolerance.faults == 1:

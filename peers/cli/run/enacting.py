@@ -107,6 +107,8 @@ def _describe_new_faults(amended: Charter, rules: Rules) -> list[str]:
     if description == describe_faults(rules.charter, rules.revoked):
         return []
     lines = [f"afterwards, {description}"]
+    if amended.quorum.faults and amended.volunteers_may_vote and not rules.charter.volunteers_may_vote:
+        lines.append("with `tapestry run set --public` instead, volunteers train but have no vote")
 
     votes_before = fault_tolerance(rules.charter, rules.revoked).votes
     votes = fault_tolerance(amended, rules.revoked).votes

@@ -51,6 +51,9 @@ def test_any_two_quorums_share_an_honest_vote_and_the_honest_votes_are_a_quorum(
     [
         (verified_charter(4, 1), "needs 3 of 4 votes, so 1 may lie or be offline, and the run neither forks nor stops"),
         (verified_charter(7, 1), "needs 5 of 7 votes, so 2 may fail, 1 of them by lying"),
+        (verified_charter(4, 1, admission={"kind": "mixed"}), "also votes as a volunteer can stop the run, or fork"),
+        (verified_charter(7, 2, admission={"kind": "mixed"}), "also votes as a volunteer counts twice"),
+        (verified_charter(4, 1, admission={"kind": "mixed", "volunteers": "train"}), "neither forks nor stops"),
         (verified_charter(4, 1, aggregation=SecureSum()), "a liar can still spoil the sums"),
         (verified_charter(4, 1, aggregation=SecureSum(group_size=16)), "but neither stop nor inflate them"),
         (verified_charter(7, 2, aggregation=SecureSum(group_size=16)), "several can stop them"),

@@ -180,6 +180,23 @@ def test_those_who_admit_a_fourth_member_are_told_of_faults(charter: Charter, is
     assert any("--faults 1" in line for line in lines) == is_suggested
 
 
+@pytest.mark.parametrize(
+    ("wanted", "is_warned"),
+    [
+        pytest.param(SetOptions(closed=False), True, id="open"),
+        pytest.param(SetOptions(is_public=True), False, id="public"),
+    ],
+)
+def test_those_who_let_volunteers_vote_are_told_that_a_member_could_fork(wanted: SetOptions, is_warned: bool) -> None:
+    rules = Rules.genesis(amend_charter(consortium(4), SetOptions(faults=1)))
+    amendment = proposal.next_epoch(rules, amend_charter(rules.charter, wanted), "more help")
+
+    text = " ".join(describe_documents([amendment], rules).lines)
+
+    assert ("also votes as a volunteer can stop the run, or fork" in text) == is_warned
+    assert ("run set --public" in text) == is_warned
+
+
 def learning_rate_in(round_number: int, rules: Rules) -> float:
     """Return the rate that a trainer gives its optimizer in a round."""
     optimizer: Any = SimpleNamespace(
