@@ -61,6 +61,7 @@ class Engine:
         self.precision = precision
         self._own_settings = [dict(group) for group in self._param_groups()]
         """The job's own settings of each parameter group, before the run has changed any."""
+        self.uses_only_adam = bool(self._own_settings) and all(map(_is_like_adam, self._own_settings))
         self._stash: list[Tensor] | None = None
 
     def layers(self) -> dict[str, Layer]:
@@ -142,3 +143,8 @@ class Engine:
 
     def _shards(self) -> list[Tensor]:
         return [local_shard(tensor) for tensor in (*self.parts.parameters(), *self.parts.buffers())]
+
+
+def _is_like_adam(group: dict[str, Any]) -> bool:
+    """Return whether a parameter group belongs to a variant of Adam. Muon's has `momentum` in place of `betas`."""
+    return "betas" in group and "eps" in group

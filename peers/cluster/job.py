@@ -200,6 +200,7 @@ class Gateway:
             "precision": self._engine.precision,
             "leaving": self._is_leaving,
             "has_held_out": self._engine.held_out is not None,
+            "uses_only_adam": self._engine.uses_only_adam,
         }
 
     def _read_next_order(self) -> dict[str, Any] | None:

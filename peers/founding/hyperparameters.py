@@ -30,6 +30,7 @@ from peers.founding.throughput import (
     possible_tokens,
     tokens_per_s,
 )
+from peers.training.rate_schedule import MAX_NEW_MODEL_RATES
 from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, Training
 from swarm.charter.model import Model, context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
@@ -73,8 +74,6 @@ _MIN_TINY_INNER_STEPS = 3
 # Learning rates at `_ANCHOR_PARAMETERS`, and their upper limits for smaller models.
 _ANCHOR_PARAMETERS = 1e9
 _NEW_MODEL_RATE = 7e-4
-_MAX_NEW_MODEL_RATES = {"adamw": 2e-3, "muon": 7e-3}
-"""The best rates of the smallest models (`tapestry bench scaling`)."""
 _PRETRAINED_RATE = 3e-5
 """A pretrained model forgets what it knows at the rates that a new one needs."""
 _ADAPTER_RATE = 3.4e-4
@@ -106,7 +105,7 @@ def peak_learning_rate(model: Model, optimizer: str = "adamw", tokens: int = 0) 
         max_rate = _PRETRAINED_RATE
     else:
         anchor_rate = _NEW_MODEL_RATE
-        max_rate = _MAX_NEW_MODEL_RATES[optimizer]
+        max_rate = MAX_NEW_MODEL_RATES[optimizer]
 
     scaled_rate = anchor_rate * (_ANCHOR_PARAMETERS / model.all_parameters) ** 0.25
     rate = min(max_rate, scaled_rate)

@@ -106,6 +106,8 @@ class Status(Counts, frozen=True, kw_only=True):
     run: str = ""
     precision: Literal["float32", "bfloat16"] = "bfloat16"
     has_held_out: bool = False
+    uses_only_adam: bool = False
+    """Whether all its optimizers are variants of Adam. The gateway then warns of a rate that suits only Muon."""
     leaving: bool = False
     ended: bool = False
 

@@ -36,6 +36,7 @@ from peers.gateway.scoring import BaseScorer
 from peers.gateway.tensors import CheckpointTensors
 from peers.gateway.weights import JobWeights
 from peers.training.learning_rate import share_at, share_by_tokens
+from peers.training.rate_schedule import MAX_NEW_MODEL_RATES
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
@@ -302,6 +303,17 @@ class Gateway:
         self._scorer.check(scores)
         self._weights = weights
         self._must_reset = False
+        self._warn_if_rate_suits_only_muon(job)
+
+    def _warn_if_rate_suits_only_muon(self, job: Job) -> None:
+        """Warn if the job steps with AdamW at Muon's rate, which is higher than AdamW's only for small models."""
+        inner_lr = self._base.inner_lr or self._training.inner_lr
+        max_adamw_lr = MAX_NEW_MODEL_RATES["adamw"]
+        if self._training.recipe.optimizer == "muon" and job.status.uses_only_adam and inner_lr > max_adamw_lr:
+            self._reporter.warn(
+                f"job {job.path.name} trains with AdamW, but the run's learning rate of {inner_lr:g} is meant for "
+                f"Muon: give the job Muon, or ask the founders for `tapestry run set --inner-lr {max_adamw_lr:g}`"
+            )
 
     def _keep_last_steps(self, weights: JobWeights) -> None:
         """Take the unsent steps of a job that is leaving, and let it go."""

@@ -11,6 +11,9 @@ This module loads no torch, because the dashboard draws the schedule too.
 
 from swarm.charter.manifest import WARM_UP_SHARE, RateDecay, Training
 
+MAX_NEW_MODEL_RATES = {"adamw": 2e-3, "muon": 7e-3}
+"""The highest `inner_lr` that is planned for each optimizer: the smallest models' best (`tapestry bench scaling`)."""
+
 
 def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:
     """Return the share of `inner_lr` after all peers have trained on `tokens`, in a run whose rounds are timed.

@@ -292,6 +292,29 @@ def test_the_job_has_the_runs_warm_up_and_an_amended_rate(tmp_path: Path) -> Non
     assert job.learning_rates == [1, 2, 3, 4, 0.5, 0.5]
 
 
+@pytest.mark.parametrize(
+    ("run_optimizer", "inner_lr", "job_has_muon", "is_warned"),
+    [
+        pytest.param("muon", None, False, True, id="AdamW at Muon's rate"),
+        pytest.param("muon", None, True, False, id="Muon at its own rate"),
+        pytest.param("muon", 0.002, False, False, id="a rate that is amended to suit both"),
+        pytest.param("adamw", None, False, False, id="a rate that the founder has chosen for AdamW"),
+    ],
+)
+def test_the_gateway_warns_if_adamw_gets_a_rate_that_suits_only_muon(
+    tmp_path: Path, run_optimizer: Any, inner_lr: float | None, job_has_muon: bool, is_warned: bool
+) -> None:
+    training = replace(TRAINING, inner_lr=0.007, recipe=Recipe(optimizer=run_optimizer))
+    job = CountingJob()
+    matrix_optimizer = torch.optim.Muon if job_has_muon else torch.optim.AdamW
+    job.engine = job_side.Engine(job.model, [matrix_optimizer([job.model.weight]), torch.optim.AdamW([job.model.bias])])
+
+    with ScriptedNode(tmp_path, TENSORS, training) as node, job.running(tmp_path):
+        assert play_round(node, inner_lr=inner_lr) == {STEPS}
+
+    assert ("tapestry run set --inner-lr 0.002" in warnings_so_far(node)) == is_warned
+
+
 def test_a_rollback_sets_the_weights_and_resets_the_optimizer(node: ScriptedNode, job: CountingJob) -> None:
     job.optimizer.state[job.model.bias] = {"momentum_buffer": None}
     node.base_N[:] = 7
