@@ -16,7 +16,7 @@ from peers.data.gather import DataFile
 from peers.documents.remarks import Unreadable
 from peers.terminal.figures import format_count
 from swarm.errors import DataError
-from swarm.sovereignty.files.labelling import ALWAYS_DATA, LabelledFile
+from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.text.escaping import is_printable, printable
 
 _NOT_LITERAL = re.compile("[*\ud800-\udfff]")
@@ -73,8 +73,7 @@ class UnreadableFiles:
         for document in self._found.values():
             file = self._files[document.name]
             is_covered_by_file = document.mail is not None and self.has(file)
-            # Some formats are refused without a label, so excluding such a file would not help.
-            if is_covered_by_file or file.path.suffix.lower() in ALWAYS_DATA:
+            if is_covered_by_file:
                 continue
             pattern = _NOT_LITERAL.sub("?", file.path.relative_to(self._selection.folder).as_posix())
             if document.mail is not None:

@@ -8,6 +8,7 @@ is a file name's extension, and a *card* is a file that describes a data set. Th
    sets cover is refused, also if they cover it under two different names. No data set covers what it excludes.
 3. Nothing outside the folder is reached, whether by `..`, an absolute pattern or a link (`data_folder.py`).
 4. A file that no data set covers is refused if it has one of the endings in `ALWAYS_DATA`, and is left out otherwise.
+   One that the policy excludes is refused only if a user's script could still read it.
 5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending. So do documents and
    mail, because someone who wrote `*` for an earlier release did not mean to label those.
 6. Cards and metadata, such as `README.md`, are left out unless a pattern spells out their name.
@@ -17,8 +18,6 @@ is a file name's extension, and a *card* is a file that describes a data set. Th
 10. Files that LibreOffice would have to convert are left out if it is not installed.
 """
 
-import re
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -33,7 +32,8 @@ from swarm.sovereignty.files.data_folder import (
     list_folder,
     metadata_keyword,
 )
-from swarm.sovereignty.files.formats import DATA_SUFFIXES, FileKind, missing_converter, pattern_for
+from swarm.sovereignty.files.exclusions import Exclusions
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, missing_converter, pattern_for
 from swarm.sovereignty.files.patterns import DatasetPattern, Patterns, normalise_name
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
@@ -46,7 +46,6 @@ ALWAYS_DATA = (".txt", ".jsonl", ".parquet")
 Other unlabelled files are only left out, because folders that were prepared for older releases contain some.
 """
 _OFTEN_METADATA = (".md", ".json")
-_MAIL_EXCLUSION = re.compile(r"(?s)(?P<pattern>.+)#(?P<number>[0-9]{1,15})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +68,7 @@ class Survey:
     labelled: tuple[LabelledFile, ...]
     left_out: tuple[LeftOut, ...]
     hints: tuple[str, ...]
-    """A sentence for each pattern that matches nothing."""
+    """A sentence for each pattern that matches nothing, and each exclusion that has no effect."""
 
 
 def label_folder(folder: Path, policy: Policy) -> tuple[LabelledFile, ...]:
@@ -98,50 +97,38 @@ def survey(
     patterns = Patterns([dataset.files for dataset in policy.datasets])
     matches = patterns.assign(file.name for file in listing.files)
     hints = matches.hints()
-    exclusions = Patterns([dataset.exclude for dataset in policy.datasets]).assign(file.name for file in listing.files)
-    excluded_mails = _find_excluded_mails(policy, listing.files)
+    exclusions = Exclusions(policy, listing.files)
 
     labelled: list[LabelledFile] = []
+    trained: dict[str, int] = {}
     policy_path = folder / POLICY_NAME
     left_out = [file for file in listing.left_out if file.path != policy_path]
     for file in listing.files:
-        excluding = {pattern.dataset for pattern in exclusions.matching[file.name]}
+        excluding = exclusions.datasets_excluding(file.name)
         matching = [pattern for pattern in matches.matching[file.name] if pattern.dataset not in excluding]
+        if matches.matching[file.name] and not matching:
+            left_out.append(_leave_out_excluded(file, script_sees_folder))
+            continue
+
         outcome = _skip_unless_named(file, matching, script_sees_folder, script_endings)
         if outcome is None:
             outcome = _label_file(file, matching, policy, hints)
-        if isinstance(outcome, LabelledFile):
-            mails = excluded_mails.get((outcome.dataset.name, file.name))
-            labelled.append(replace(outcome, excluded_mails=tuple(sorted(mails))) if mails else outcome)
-        elif matches.matching[file.name] and not matching:
-            left_out.append(replace(outcome, why="the policy excludes it"))
-        else:
+        if isinstance(outcome, LeftOut):
             left_out.append(outcome)
+            continue
 
+        index = matching[0].dataset  # All patterns of a labelled file are of one data set.
+        mails = exclusions.mails(index, file.name)
+        labelled.append(replace(outcome, excluded_mails=mails) if mails else outcome)
+        if not is_for_evaluation_alone(outcome.dataset):
+            trained[file.name] = index
+
+    hints += exclusions.warnings(matches, trained)
     _require_one_label_each(listing.files, labelled)
     left_out.sort(key=lambda file: file.path.parts)
     if not labelled:
         raise DataError(_explain_no_data(folder, left_out, hints, script_sees_folder))
     return Survey(tuple(labelled), tuple(left_out), tuple(hints))
-
-
-def _find_excluded_mails(policy: Policy, files: Sequence[DataFile]) -> dict[tuple[str, str], set[int]]:
-    """Return the numbers of the excluded mails (rule 8), by the names of the data set and of the mailbox."""
-    numbers_by_pattern = defaultdict[DatasetPattern, set[int]](set)
-    patterns: list[set[str]] = [set() for _ in policy.datasets]
-    for index, dataset in enumerate(policy.datasets):
-        for match in filter(None, map(_MAIL_EXCLUSION.fullmatch, dataset.exclude)):
-            numbers_by_pattern[DatasetPattern(index, match["pattern"])].add(int(match["number"]))
-            patterns[index].add(match["pattern"])
-
-    mailboxes = [file.name for file in files if file.format is not None and file.format.kind is FileKind.MAILBOX]
-    matches = Patterns([sorted(texts) for texts in patterns]).assign(mailboxes)
-    excluded = defaultdict[tuple[str, str], set[int]](set)
-    for mailbox in mailboxes:
-        for pattern in matches.matching[mailbox]:
-            if _names_ending([pattern.text], pattern_for(mailbox).removeprefix("**/*")):  # and not a folder
-                excluded[policy.datasets[pattern.dataset].name, mailbox] |= numbers_by_pattern[pattern]
-    return excluded
 
 
 def _named_endings(policy: Policy) -> set[str]:
@@ -150,6 +137,14 @@ def _named_endings(policy: Policy) -> set[str]:
     for dataset in policy.datasets:
         endings.update(Path(pattern).suffix.lower() for pattern in dataset.files)
     return endings - {""}
+
+
+def _leave_out_excluded(file: DataFile, script_sees_folder: bool) -> LeftOut:
+    """Leave out a file that all data sets that match it exclude, or refuse it (rule 4)."""
+    if script_sees_folder and normalise_name(file.path.suffix) in ALWAYS_DATA:
+        raise UnlabelledDataError(f"{file.path} is excluded, but your script sees it: move it out of the folder")
+    data_bytes = 0 if metadata_keyword(file.path.name) else file.size_bytes
+    return LeftOut(file.path, "the policy excludes it", data_bytes)
 
 
 def _skip_unless_named(

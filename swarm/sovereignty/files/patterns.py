@@ -8,6 +8,10 @@ Every other character matches only itself, including brackets and braces. Wildca
 a dot. The Unicode forms of a name are equivalent (macOS writes "é" as two characters), and so are the letter cases of
 its extension (*ending*). If two files differ only in these ways, a pattern without wildcards means the one with exactly
 that name.
+
+A pattern in `exclude` matches more, because a file that it misses is trained on. As in `.gitignore`, it covers all that
+is below a folder that it matches, and its wildcards match a leading dot. It also ignores letter case and redundant
+slashes, and may have backslashes for slashes.
 """
 
 import re
@@ -21,8 +25,9 @@ from typing import NamedTuple
 _ENDING = re.compile(r"(?:\.[A-Za-z]{1,8}|\.[Bb][Zz]2){1,2}\Z")
 """Matches one or two extensions at the end of a name, such as ".JSONL.gz"."""
 _MAX_ENDING_LENGTH = 18
-_MAX_HINTS = 5
+MAX_HINTS = 5
 """The number of unused patterns that get a hint of their own."""
+_NOT_HIDDEN = r"(?!\.)"
 
 
 class DatasetPattern(NamedTuple):
@@ -106,12 +111,55 @@ class PatternMatches:
         known_paths = _with_folders(self.matching)
         hints = [
             f"{pattern.text!r} matches no data file{_suggest_fix(pattern.text, known_paths)}"
-            for pattern in self.unused[:_MAX_HINTS]
+            for pattern in self.unused[:MAX_HINTS]
         ]
         remaining = len(self.unused) - len(hints)
         if remaining:
             hints.append(f"{remaining} more patterns match no data file")
         return hints
+
+
+class ExclusionMatcher:
+    """Finds the files that a pattern in `exclude` matches, among the files with the given names."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._names_by_path: dict[str, list[str]] = {}
+        """For each file and folder, the files at or below it."""
+        for name in names:
+            for path in _path_and_parents(name):
+                self._names_by_path.setdefault(path, []).append(name)
+
+        self._paths_by_folded: dict[str, list[str]] = {}
+        for path in self._names_by_path:
+            self._paths_by_folded.setdefault(_fold(path), []).append(path)
+
+    def match(self, pattern: str) -> set[str]:
+        """Return the names of the files that a pattern matches, or that are below a folder that it matches."""
+        return {name for path in self._matching_paths(_strip(pattern)) for name in self._names_by_path[path]}
+
+    def suggest_fix(self, pattern: str) -> str:
+        """Return a remark in brackets on why a pattern may match nothing, or an empty string."""
+        at_any_depth = f"**/{_strip(pattern)}"
+        if _fold(pattern) and self.match(at_any_depth):
+            return f" (did you mean {at_any_depth!r}?)"
+        return _suggest_fix(pattern, set(self._names_by_path))
+
+    def _matching_paths(self, pattern: str) -> Iterator[str]:
+        if _has_wildcard(pattern):
+            exact_regex = _compile_with_hidden(pattern)
+            folded_regex = _compile_with_hidden(_fold(pattern))
+            for folded, paths in self._paths_by_folded.items():
+                yield from paths if folded_regex.fullmatch(folded) else filter(exact_regex.fullmatch, paths)
+        elif pattern in self._names_by_path:
+            yield pattern
+        else:
+            yield from self._paths_by_folded.get(_fold(pattern), ())
+
+
+def _fold(path: str) -> str:
+    """Return the form that an exclusion shares with the paths that it means: in lower case, with single slashes."""
+    parts = unicodedata.normalize("NFC", path).lower().replace("\\", "/").split("/")
+    return "/".join(part for part in parts if part not in ("", "."))
 
 
 def normalise_name(name: str) -> str:
@@ -168,14 +216,14 @@ def _compile(pattern: str) -> re.Pattern[str]:
     for token in re.findall(r"\*\*/|\*\*|\*|\?|[^*?]+", pattern):
         # A wildcard at the start of a name must not match a dot. The regex ends in "/)*" after a "**/".
         starts_name = not regex or regex.endswith(("/", "/)*"))
-        not_hidden = r"(?!\.)" if starts_name else ""
+        not_hidden = _NOT_HIDDEN if starts_name else ""
         match token:
             case "**/" if starts_name:  # any number of folders
-                regex += r"(?:(?!\.)[^/]+/)*"
+                regex += f"(?:{_NOT_HIDDEN}[^/]+/)*"
             case "**/":  # nothing, or the rest of this name and any number of folders
-                regex += r"(?:[^/]*/(?:(?!\.)[^/]+/)*)?"
+                regex += f"(?:[^/]*/(?:{_NOT_HIDDEN}[^/]+/)*)?"
             case "**":  # the rest of this name, and any number of further names
-                regex += not_hidden + r"[^/]*(?:/(?!\.)[^/]*)*"
+                regex += not_hidden + f"[^/]*(?:/{_NOT_HIDDEN}[^/]*)*"
             case "*":
                 regex += not_hidden + "[^/]*"
             case "?":
@@ -183,3 +231,8 @@ def _compile(pattern: str) -> re.Pattern[str]:
             case _:
                 regex += re.escape(token)
     return re.compile(regex)
+
+
+def _compile_with_hidden(pattern: str) -> re.Pattern[str]:
+    """Translate a pattern as `_compile` does, but let its wildcards match names that start with a dot."""
+    return re.compile(_compile(pattern).pattern.replace(_NOT_HIDDEN, ""))

@@ -91,7 +91,7 @@ def test_a_bad_row_and_a_bad_file_for_evaluation_are_named_too(tmp_path: Path) -
     report = json.loads(show(tmp_path, "--json").stdout)
 
     assert sorted(entry["path"] for entry in report["unreadable"]) == ["a.jsonl", "b.docx", "c.epub"]
-    assert report["exclude"] == {"archive": ["b.docx"], "scored": ["c.epub"]}
+    assert report["exclude"] == {"archive": ["a.jsonl", "b.docx"], "scored": ["c.epub"]}
 
 
 def test_every_document_with_a_remark_is_named(tmp_path: Path) -> None:

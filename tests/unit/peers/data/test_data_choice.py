@@ -4,6 +4,7 @@ The policy groups a folder's files into data sets by patterns, and gives each a 
 Only the use "shared-base" allows training the common model. "sovereign-build" is for the owner's private model.
 """
 
+import json
 import os
 import random
 import unicodedata
@@ -15,8 +16,8 @@ import pytest
 from peers.data.choice import select_data
 from peers.data.gather import DataFile, gather
 from swarm.errors import PolicyError, UnlabelledDataError, UsageError
-from tests.unit.peers.data.data_folder import write_data_folder
-from tests.unit.peers.data.policies import DataSet, write_policy
+from tests.unit.peers.data.data_folder import data_show_report, write_data_folder
+from tests.unit.peers.data.policies import DataSet, write_open_policy, write_policy
 
 ODD_NAMES = [
     "speeches[1].txt",
@@ -179,3 +180,102 @@ def test_text_without_a_label_is_refused_in_any_letter_case(tmp_path: Path, name
 
     with pytest.raises(UnlabelledDataError, match=f"{name} has no label"):
         select_data(tmp_path, policy=None)
+
+
+def write_excluding_policy(folder: Path, *exclusions: str) -> None:
+    files = 'files = ["**/*.txt", "**/*.md", "**/*.mbox", ".notes/**"]'
+    write_open_policy(folder, texts=f"{files}\nexclude = {json.dumps(exclusions)}")
+
+
+def trained_names(folder: Path) -> list[str]:
+    return [file.path.relative_to(folder).as_posix() for file in select_data(folder, policy=None).trained]
+
+
+def exclusion_warnings(folder: Path) -> list[str]:
+    return [hint for hint in select_data(folder, policy=None).hints if "`exclude`" in hint]
+
+
+@pytest.mark.parametrize(
+    ("exclusion", "name"),
+    [
+        ("**/drafts", "2024/drafts/old/b.md"),
+        ("**/drafts/", "drafts/b.md"),
+        ("draft*", "drafts/b.md"),
+        ("drafts/*", "drafts/old/b.md"),
+        ("Drafts", "drafts/b.md"),
+        ("**/secret*", "2024/SECRET.md"),
+        ("2024\\drafts\\", "2024/drafts/b.md"),
+        (".\\drafts\\*.md", "drafts/b.md"),
+        ("/drafts", "drafts/b.md"),
+        ("./2024//drafts/", "2024/drafts/b.md"),
+        ("**/drafts", ".notes/drafts/b.txt"),
+        ("drafts", "drafts/b.txt"),
+    ],
+)
+def test_an_exclusion_takes_out_what_its_author_means(tmp_path: Path, exclusion: str, name: str) -> None:
+    write_texts(tmp_path, "a.txt", name)
+    write_excluding_policy(tmp_path, exclusion)
+
+    assert trained_names(tmp_path) == ["a.txt"]
+    assert not exclusion_warnings(tmp_path)
+
+
+def test_an_exclusion_that_spells_a_name_exactly_spares_similar_names(tmp_path: Path) -> None:
+    write_texts(tmp_path, "Drafts/a.md", "drafts/a.md", "old/drafts/a.md")
+    write_excluding_policy(tmp_path, "drafts")
+
+    assert trained_names(tmp_path) == ["Drafts/a.md", "old/drafts/a.md"]
+
+
+@pytest.mark.parametrize(
+    ("exclusion", "advice"),
+    [
+        ("2024/darfts", " (did you mean '2024/drafts'?)"),
+        ("drafts", " (did you mean '**/drafts'?)"),
+        ("*.md", " (did you mean '**/*.md'?)"),
+        ("inbx.mbox#2", " (did you mean 'inbox.mbox'?)"),
+        ("2024#2", " (did you mean '2024'?)"),
+        ("../elsewhere", ""),
+        ("", ""),
+    ],
+)
+def test_an_exclusion_that_matches_nothing_gets_a_warning(tmp_path: Path, exclusion: str, advice: str) -> None:
+    write_texts(tmp_path, "2024/drafts/b.md", "inbox.mbox")
+    write_excluding_policy(tmp_path, exclusion, "inbox.mbox#1")
+
+    warning = f"warning: {exclusion!r} in the `exclude` of texts matches no data file{advice}"
+    assert exclusion_warnings(tmp_path) == [warning]
+
+
+def test_a_mistyped_exclusion_is_reported_by_a_starting_peer_and_by_data_show(tmp_path: Path) -> None:
+    write_texts(tmp_path, "drafts/b.md")
+    write_open_policy(tmp_path, texts='files = ["**/*.md"]\nexclude = ["darfts"]')
+
+    selection = select_data(tmp_path, policy=None)
+
+    assert selection.has_remarks
+    assert "'darfts' in the `exclude`" in selection.sentence
+    assert "'darfts' in the `exclude`" in data_show_report(tmp_path)["hints"][0]
+
+
+def test_an_exclusion_in_the_wrong_data_set_gets_a_warning(tmp_path: Path) -> None:
+    write_texts(tmp_path, "a.txt", "held/a.txt", "letters/a.txt", "letters/secret.txt")
+    write_open_policy(
+        tmp_path,
+        scored='files = ["held"]',
+        letters='files = ["letters"]\nexclude = ["held"]',
+        others='files = ["**/*.txt"]\nexclude = ["held", "letters", "letters/secret.txt"]',
+    )
+
+    assert exclusion_warnings(tmp_path) == [
+        "warning: 'letters/secret.txt' in the `exclude` of others has no effect, "
+        "because letters/secret.txt belongs to letters"
+    ]
+
+
+def test_excluded_text_is_refused_when_a_users_script_sees_the_folder(tmp_path: Path) -> None:
+    write_texts(tmp_path, "a.txt", "drafts/b.txt")
+    write_excluding_policy(tmp_path, "**/drafts")
+
+    with pytest.raises(UnlabelledDataError, match=r"b\.txt is excluded, but your script sees it"):
+        select_data(tmp_path, policy=None, script_sees_folder=True)

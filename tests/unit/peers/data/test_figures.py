@@ -66,7 +66,7 @@ def test_prose_in_another_field_is_an_error_that_names_the_field(tmp_path: Path,
     said = tapestry("data", "show", write_folder(tmp_path, {name: PROSE_ELSEWHERE[name]}), code=1)
 
     assert 'field = "body"' in said
-    assert (f'exclude = [\n  "{name}"' in said) == (not name.endswith(".jsonl"))  # which would then lack a label
+    assert f'exclude = [\n  "{name}"' in said
 
 
 def test_a_damaged_row_is_not_taken_for_settings(tmp_path: Path) -> None:

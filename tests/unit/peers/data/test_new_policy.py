@@ -21,7 +21,7 @@ from peers.tools.export.peer_text import PeerText, read_peer_text
 from peers.training.held_out import vote_pieces
 from swarm.charter import files
 from swarm.charter.manifest import Charter, NoFloor, QualityVotes, RateDecay
-from swarm.errors import PolicyError, UnlabelledDataError
+from swarm.errors import PolicyError
 from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn
 from tests.processes.charters import write_model_config
 from tests.processes.commands import run_json
@@ -74,8 +74,8 @@ def test_files_of_a_removed_data_set_do_not_pass_to_another(tmp_path: Path) -> N
     version, _, *others = (tmp_path / "policy.toml").read_text().split("[[dataset]]")
     (tmp_path / "policy.toml").write_text("[[dataset]]".join([version, *others]))
 
-    with pytest.raises(UnlabelledDataError, match=r"a\.txt has no label"):
-        select_data(tmp_path, None)
+    assert datasets_by_file(tmp_path) == {"notes/b.txt": "notes"}
+    assert "(letters/a.txt): the policy excludes it" in select_data(tmp_path, None).sentence
 
 
 def test_a_folder_with_many_subfolders_stays_whole(tmp_path: Path) -> None:
