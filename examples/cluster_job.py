@@ -4,7 +4,7 @@
     torchrun --nnodes 2 --nproc-per-node 8 --rdzv-backend c10d --rdzv-endpoint HOST \\
         examples/cluster_job.py DIR --config DIR/model/config.json --text text --tp 2
 
-It needs torch, transformers and a copy of the folder `peers/cluster/` beside it, but neither Tapestry nor internet.
+It needs Python 3.14, torch, transformers and a copy of `peers/cluster/` beside it, but neither Tapestry nor internet.
 Lines marked (1) to (3) differ from training alone. Every rank reads all .txt and .md files of the text into memory.
 
 Shapes: B sequences of L tokens, a vocabulary of V; a matrix of R rows and C columns, R <= C.

@@ -1,5 +1,5 @@
 # A job on two hosts that trains for gateway.yaml. No real cluster has run these manifests.
-# Its image has torch, transformers, cluster_job.py and the folder peers/cluster. The claim `text` is your own.
+# Its image has Python 3.14, torch, transformers, cluster_job.py and peers/cluster/. The claim `text` is your own.
 #
 # This policy backs the isolation level "site", but only if the cluster's network plugin enforces policies.
 # It does not cover a second network, such as InfiniBand.

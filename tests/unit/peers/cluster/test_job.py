@@ -5,9 +5,11 @@ reads *orders* from a shared folder, such as `train`, `set` and `give` for weigh
 state. The test writes those orders through a `ScriptedGateway`.
 """
 
+import ast
 import errno
 import math
 import os
+import runpy
 import shutil
 import stat
 import sys
@@ -81,6 +83,18 @@ def test_cluster_package_imports_only_torch() -> None:
     for path in Path(job.__file__).parent.glob("*.py"):
         allowed = {"torch", "torchtitan"} if path.stem.startswith("titan") else {"torch"}
         assert read(path).imports - sys.stdlib_module_names <= allowed
+
+
+def test_an_old_python_is_told_which_one_the_job_needs() -> None:
+    """No installer checks the Python for a copied folder, and the other modules would raise a bare SyntaxError."""
+    path = Path(job.__file__).with_name("__init__.py")
+    ast.parse(path.read_text("utf-8"), feature_version=(3, 7))
+
+    with (
+        patch.object(sys, "version_info", (3, 13, 0)),
+        pytest.raises(ImportError, match=r"needs Python 3\.14 or later, but .* is Python 3\.13: "),
+    ):
+        runpy.run_path(str(path))
 
 
 def test_job_reads_files_of_the_safetensors_library(tmp_path: Path) -> None:
