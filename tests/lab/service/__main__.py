@@ -32,14 +32,24 @@ SOURCE = "srv/tapestry.git"
 
 
 def provide(pc: Container, torch_wheel: Path | None) -> None:
-    """Puts uv and the repository on the PC."""
+    """Put uv and the repository on the PC. With a wheel of torch, also add Python, so that uv needs only PyPI."""
     shutil.copy(shutil.which("uv") or sys.exit("this lab needs uv"), pc.root / "usr/local/bin")
     call("git", "clone", "--bare", "--single-branch", f"file://{ROOT}", pc.root / SOURCE)
     call("chown", "-R", UID, pc.root / SOURCE)
     if torch_wheel:
+        provide_python(pc)
         shutil.copy(torch_wheel, pc.root / "srv")
         (pc.root / "srv/torch.txt").write_text(f"torch @ file:///srv/{torch_wheel.name}\n")
         (pc.root / "etc/profile.d/uv.sh").write_text("export UV_OVERRIDE=/srv/torch.txt UV_PYTHON_DOWNLOADS=never\n")
+
+
+def provide_python(pc: Container) -> None:
+    """Copy this lab's Python to the PC, because Debian's is too old, and uv would download another from GitHub."""
+    prefix = Path(sys.base_prefix).resolve()
+    if sys.version_info[:2] != (3, 14) or prefix.is_relative_to("/usr"):
+        sys.exit("with --torch-wheel, run this lab on a Python 3.14 that can be copied, such as one from uv")
+    shutil.copytree(prefix, pc.root / "opt/python", symlinks=True)
+    (pc.root / "usr/local/bin/python3.14").symlink_to("/opt/python/bin/python3.14")
 
 
 def found_run(pc: Container, folder: Path, stack: ExitStack) -> tuple[Peer, str]:
