@@ -33,9 +33,9 @@ class FolderSource:
     def status(self) -> SourceStatus:
         """What the folder says besides its records."""
         invite = choose_invite(self, self.run.id, option=None, warn=lambda _: None)
-        # The bootstrap node of a consortium is no peer, and gets no records however far the run is.
-        is_consortium = len(self.run.charter.members) > 1
-        may_be_behind = is_consortium and not _has_records_or_peer(self.path)
+        # Without records, only a peer's folder shows that the run has not begun. The bootstrap node may run on another
+        # machine, and that of a consortium gets no records however far the run is.
+        may_be_behind = not (_has_had_peer(self.path) or any(self.path.glob("records/*")))
         awaited = read_awaited(self.path, unix_s())
         return SourceStatus(load_names(self.path), invite=invite, may_be_behind=may_be_behind, awaited=awaited)
 
@@ -43,7 +43,7 @@ class FolderSource:
 def read_folder_source(path: Path) -> FolderSource:
     """Return the source for a state folder. For the folder of `tapestry found`, that is its bootstrap node's folder."""
     run = read_run(path, None)
-    if _has_records_or_peer(path):
+    if _has_had_peer(path) or (path / "records").is_dir():
         return FolderSource(run, path)
     state = bootstrap_folder(run.charter)
     # `tapestry found` writes both keys. The opening key only serves to start round 1, and is deleted afterwards.
@@ -56,9 +56,9 @@ def read_folder_source(path: Path) -> FolderSource:
     return FolderSource(run, state)
 
 
-def _has_records_or_peer(folder: Path) -> bool:
-    """Return whether a folder has commit records, or the lock file that shows that a peer has run in it."""
-    return (folder / "records").is_dir() or (folder / "lock").exists()
+def _has_had_peer(folder: Path) -> bool:
+    """Return whether a folder has the lock file that shows that a peer has run in it."""
+    return (folder / "lock").exists()
 
 
 def choose_invite(

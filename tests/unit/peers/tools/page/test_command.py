@@ -13,7 +13,8 @@ from swarm.charter import files
 from swarm.charter.needs import with_needs
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
-from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
+from swarm.storage.store import DiskStore
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.processes.commands import run_in_process, run_json
@@ -56,6 +57,7 @@ def test_the_page_gets_the_invite_of_the_bootstrap_node_unless_one_is_typed(
     run_json("page", run_folder, "--out", out)
     nodes_invite = encode(Invite(run_id(CHARTER), (unreachable_address,)))
     bootstrap_folder(CHARTER).mkdir(parents=True)
+    (bootstrap_folder(CHARTER) / "lock").touch()
     (bootstrap_folder(CHARTER) / INVITE_NAME).write_text(nodes_invite)
 
     assert not run_json("page", run_folder, "--out", out)["warnings"]
@@ -71,8 +73,8 @@ def test_the_page_of_a_run_in_which_strangers_can_vote_comes_with_a_warning(run_
 
     report = run_json("page", run_folder, "--out", tmp_path / "out")
 
-    assert "can become a voter" in report["warnings"][-1]
-    assert "--public" in report["warnings"][-1]
+    (warning,) = (warning for warning in report["warnings"] if "can become a voter" in warning)
+    assert "--public" in warning
     assert (tmp_path / "out/index.html").exists()
 
 
@@ -126,3 +128,24 @@ def test_a_begun_run_without_its_bootstrap_nodes_state_is_reported(run_folder: P
     (run_folder / BOOTSTRAP_KEY_NAME).touch()
 
     assert "this run has begun" in run_in_process("page", run_folder, "--out", tmp_path / "out").stderr
+
+
+def test_away_from_the_server_the_page_does_not_claim_that_the_run_has_not_begun(
+    run_folder: Path, tmp_path: Path
+) -> None:
+    # The server deletes the opening key only from its own copy of the founder's folder.
+    (run_folder / BOOTSTRAP_KEY_NAME).touch()
+    (run_folder / OPENING_KEY_NAME).touch()
+    out = tmp_path / "out"
+
+    report = run_json("page", run_folder, "--out", out)
+
+    assert report["may_be_behind"]
+    assert "further than round 0" in report["warnings"][-1]
+    assert "State unknown" in (out / "index.html").read_text()
+
+
+def test_a_plain_node_without_records_does_not_show_how_far_the_run_is(run_folder: Path, tmp_path: Path) -> None:
+    DiskStore(bootstrap_folder(CHARTER))  # A plain node opens its store, but takes no lock.
+
+    assert run_json("page", run_folder, "--out", tmp_path / "out")["may_be_behind"]
