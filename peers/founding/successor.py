@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from peers.founding.claims import member_cap_percent
 from swarm.chain.position import ChainPosition
 from swarm.charter.epochs import Rules
 from swarm.charter.faults import max_faults
 from swarm.charter.manifest import Charter, Governance, Predecessor, RateDecay
+from swarm.charter.member_cap import weights_for_remaining
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.governance.draft import membership_tables
@@ -48,9 +48,6 @@ def draft_successor(
         predecessor=Predecessor(run_id=rules.run_id, round=position.round, record=position.digest.hex()),
     )
     faults = min(old.quorum.faults, max_faults(len(members)))
-    weights = old.weights
-    if len(members) * weights.cap < 1:  # Too few members remain to share a round's weight under that cap.
-        weights = replace(weights, cap_percent=member_cap_percent(len(members), faults))
 
     charter = replace(
         old,
@@ -58,7 +55,7 @@ def draft_successor(
         training=replace(old.training, min_round_tokens=0),
         model=replace(old.model, state_digest=state_digest),
         lr_decay=_remaining_decay(old.lr_decay, position.round, tokens),
-        weights=weights,
+        weights=weights_for_remaining(old.weights, len(members), faults),
         quorum=replace(old.quorum, faults=faults),
         governance=Governance(amend_threshold=min(old.governance.amend_threshold, len(members)), ordered_log=True),
         members=members,

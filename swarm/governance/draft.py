@@ -22,6 +22,7 @@ from swarm.charter.checks import fold_name
 from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature
 from swarm.charter.documents import read_document
 from swarm.charter.manifest import CROSSING_MEMBERS, Founders, Genesis, Mean, Member, Region
+from swarm.charter.member_cap import weights_for_remaining
 from swarm.charter.needs import replaces_keys
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, run_id
@@ -267,7 +268,10 @@ class Draft:
             keys[invitee.name] = (invitee.key, invitee.peer) if invitee.key else placeholders[invitee.name]
         recovery_keys = {invitee.name: invitee.recovery_key for invitee in self.invitees}
         members, founders, genesis = membership_tables(keys, recovery_keys)
-        self.charter = replace(template, members=members, founders=founders, genesis=genesis)
+        weights = template.weights
+        if len(members) < len(template.members):
+            weights = weights_for_remaining(weights, len(members), template.quorum.faults)
+        self.charter = replace(template, members=members, founders=founders, genesis=genesis, weights=weights)
 
         self.run_id = ""
         self._signed_bytes = b""

@@ -9,7 +9,6 @@ import pytest
 
 from benchmarks.home import charters as home_charters
 from peers.cli.run.set_ import SetOptions, amend_charter
-from peers.founding.claims import member_cap_percent
 from peers.founding.hyperparameters import DAY_S
 from peers.founding.options import RunOptions
 from swarm.chain.effort import RoundEffort
@@ -19,6 +18,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.token_limit import max_round_tokens
 from swarm.charter.manifest import Charter
+from swarm.charter.member_cap import member_cap_percent
 from swarm.charter.rules import OPEN_MEMBER, check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId

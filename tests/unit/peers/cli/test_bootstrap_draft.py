@@ -10,7 +10,7 @@ from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.governance.draft import Invitee, save_invitees
 from tests.charters import FOUR_MEMBERS, founded_charter
-from tests.unit.peers.cli.invoking import expect_usage_error
+from tests.unit.peers.cli.invoking import expect_usage_error, run_command
 
 
 @pytest.fixture(autouse=True)
@@ -38,3 +38,17 @@ def test_hook_is_refused_before_anybody_is_invited(tmp_path: Path, serve_draft: 
 
     assert "--hook is for an auxiliary peer" in refusal
     serve_draft.assert_not_called()
+
+
+@pytest.mark.parametrize(("dropped", "cap_percent"), [("d", 34), ("cd", 100)])
+def test_the_cap_rises_only_if_too_few_members_remain_for_it(
+    dropped: str, cap_percent: int, tmp_path: Path, serve_draft: Mock
+) -> None:
+    command = ("bootstrap", "--charter", write_draft(tmp_path))
+
+    run_command(*command, *(f"--without={name}" for name in dropped))
+    run_command(*command)  # The members stay dropped after a restart.
+
+    first, restarted = (call.args[0].charter for call in serve_draft.call_args_list)
+    assert first.weights.cap_percent == cap_percent
+    assert restarted == first
