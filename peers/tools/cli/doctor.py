@@ -21,7 +21,7 @@ def doctor(
     join: Annotated[
         list[str] | None,
         typer.Option(
-            description="Invite, multiaddr or HOST:PORT to ask about the way in, NAT and the clock. Repeatable."
+            description="Invite, multiaddr or HOST[:PORT] to ask about the way in, NAT and the clock. Repeatable."
         ),
     ] = None,
     listen: Annotated[
@@ -190,10 +190,14 @@ def _addresses_to_check(joins: list[str]) -> tuple[str, ...]:
     """Return the addresses of `--join`, including those to which the server of an invite is known to have moved."""
     from peers.cli.invite import read_invite
     from swarm.net.invite import encode, expand_invites, is_invite
-    from swarm.node.discovery.resolver import resolve_hosts
+    from swarm.net.typed_address import is_address, is_multiaddr
+    from swarm.node.discovery.resolver import is_host, resolve
 
     texts: list[str] = []
-    for text in resolve_hosts(joins, print_message):
+    for typed in joins:
+        # A name without a dot needs its port, because scripts may rely on a stray word being a usage error.
+        is_domain_name = "." in typed and is_address(typed) and not is_multiaddr(typed)
+        text = encode(resolve(typed, print_message)) if is_host(typed) or is_domain_name else typed
         if is_invite(text):
             _, dialled_invite = read_invite(text, key_file=None)
             texts.append(encode(dialled_invite))

@@ -1,7 +1,7 @@
-"""`join`, `service install` and `bootstrap --join` with a server's address. A stand-in answers for the server."""
+"""`join`, `service install`, `bootstrap` and `doctor` with a server's address. A stand-in answers for the server."""
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from multiaddr import Multiaddr
@@ -10,6 +10,7 @@ from rich.cells import cell_len
 from peers.cli import service
 from peers.cli.bootstrap import server
 from swarm.charter.needs import with_needs
+from swarm.errors import NetworkError
 from swarm.governance.invitations import fingerprint
 from swarm.net.invite import decode
 from swarm.node.discovery import known_runs, lookup
@@ -100,3 +101,15 @@ def test_a_server_looks_a_multiaddr_up_only_if_nothing_else_names_its_run(
     tapestry("bootstrap", *options)
 
     assert run_server.call_args.args[0].join == expected
+
+
+def test_doctor_asks_a_domain_name_at_the_default_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    look_up = AsyncMock(side_effect=NetworkError("nobody answers"))
+    monkeypatch.setattr(lookup, "look_up", look_up)
+
+    assert "nobody answers" in tapestry("doctor", "--join", "tapestry.localhost", code=1)
+    look_up.assert_awaited_once_with(Multiaddr("/dns/tapestry.localhost/tcp/31337"))
+
+
+def test_doctor_takes_no_stray_word_for_a_host() -> None:
+    assert "is not a multiaddr" in tapestry("doctor", "--join", "nonsense", code=2)
