@@ -13,7 +13,7 @@ from peers.data.gather import DataFile
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.sovereignty.files import labelling
 from swarm.sovereignty.files.data_folder import unknown_format
-from swarm.sovereignty.files.formats import format_of
+from swarm.sovereignty.files.formats import FileKind, format_of
 from swarm.sovereignty.policy import POLICY_NAME
 
 
@@ -38,10 +38,19 @@ def find_preview(argument: Path, file: Path | None, policy: Path | None) -> Prev
         DataError: the file has no known format.
     """
     folder, path = _find_in_folder(argument, file) if file is not None else _find_folder_of(argument, policy)
-    if format_of(path.name) is None:
+    file_format = format_of(path.name)
+    if file_format is None:
         raise DataError(f"{path}: {unknown_format(path, 0).why}")
     data_file, use = _find_settings(folder, path, policy)
-    return Preview(data_file, relative_name(folder, path), use, Accounting(folder, 0, ()))
+
+    hints: list[str] = []
+    is_folder_guessed = file is None and not (folder / POLICY_NAME).is_file()
+    if is_folder_guessed and file_format.kind is FileKind.HTML:
+        hints.append(
+            f"warning: no policy marks the data folder, so style sheets outside {folder} are not applied: "
+            "to see what would be learnt, name the data folder, and give the page with --file"
+        )
+    return Preview(data_file, relative_name(folder, path), use, Accounting(folder, 0, (), hints))
 
 
 def _find_in_folder(folder: Path, file: Path) -> tuple[Path, Path]:

@@ -142,6 +142,20 @@ def test_a_file_that_is_left_out_or_has_no_policy_is_printed_too(data: Path) -> 
     assert "has no policy.toml" in unlabelled.stderr
 
 
+def test_a_page_gets_the_style_sheets_of_its_data_folder_or_a_warning_if_that_is_unknown(tmp_path: Path) -> None:
+    page = b"<link rel=stylesheet href=../site.css><p>Shown<p class=draft>Draft"
+    write_data_folder(tmp_path, {"news/a.html": page, "site.css": b".draft { display: none }"})
+
+    alone = show(tmp_path / "news/a.html")
+    in_folder = show(tmp_path, "--file", "news/a.html")
+    write_open_policy(tmp_path, archive='files = ["**/*.html"]')
+    with_policy = show(tmp_path / "news/a.html")
+
+    assert "style sheets outside" in alone.stderr
+    assert in_folder.stdout == with_policy.stdout == "Shown\n"
+    assert "style sheets outside" not in in_folder.stderr + with_policy.stderr
+
+
 def test_the_readable_mails_of_a_mailbox_are_printed(data: Path) -> None:
     result = show(data / "in.mbox")
 
