@@ -40,6 +40,8 @@ _TEXT_INPUTS = ("", "text", "search", "email", "tel", "url", "number", "date", "
 _KEEP_WHITE_SPACE = frozenset(("pre", "pre-wrap", "break-spaces", "preserve"))
 _KEEP_LINES = frozenset(("pre-line", "preserve-breaks"))
 _OUTSIDE_ADDRESS = re.compile(r"\s*(?:[a-z][a-z0-9+.-]*:|//|$)", re.IGNORECASE)
+_TAB_CLASS = re.compile(r"(?<![a-z])tab(?:s|bed)?[-_]*(?:pane|content|block)", re.IGNORECASE)
+"""Matches the classes that Bootstrap, MkDocs, Sphinx and others give to the content of a tab."""
 _CHARACTERS_PER_STEP = 64
 MAX_TAGS = 2**16
 
@@ -171,6 +173,8 @@ class _Walk:
         if len(self._stack) > MAX_DEPTH:
             raise RefusedError(TOO_DEEP)
         style, generated = self._cascade.styles_of(element, parent_style)
+        if _is_hidden_tab(element, style, parent_style) and not is_blank(element.node.text()):
+            self._doubt(remarks.HIDDEN_TAB, element.node.text())
         if style.hides_content or self._is_collapsed(element, parent):
             self._skip(element, style, parent)
             return
@@ -378,6 +382,15 @@ class _Walk:
                 self._doubt(remarks.UNKNOWN_SYMBOLS, character)
             symbols.append(symbol or "")
         return "".join(symbols)
+
+
+def _is_hidden_tab(element: Element, style: Style, parent_style: Style) -> bool:
+    """Return whether an element holds the content of a tab that is not the selected one."""
+    begins_hidden_text = style.hides_own_text and style.remark is None and not parent_style.hides_own_text
+    if not style.hides_content and not begins_hidden_text:
+        return False
+    attributes = element.attributes
+    return attributes.get("role", "").lower() == "tabpanel" or bool(_TAB_CLASS.search(attributes.get("class", "")))
 
 
 def _gap(element: Element, style: Style) -> Gap:

@@ -92,6 +92,13 @@ def test_only_a_passage_that_the_article_loses_causes_a_remark() -> None:
     assert read_page(site_page(f"{ARTICLE}<s>9.99</s>{ARTICLE}"))[1] == set()
 
 
+def test_a_hidden_tab_causes_a_remark_only_in_the_article() -> None:
+    hidden_tab = f"<div role=tabpanel hidden>{PARAGRAPHS[0]}</div>"
+
+    assert read_page(site_page(f"<div role=tabpanel>{ARTICLE}</div>{hidden_tab}"))[1] == {remarks.HIDDEN_TAB}
+    assert read_page(site_page(ARTICLE) + hidden_tab)[1] == set()
+
+
 def test_even_a_word_that_may_be_invisible_causes_a_remark_if_it_is_learnt() -> None:
     link = "<link rel=stylesheet href=missing.css>"
     white = "<p style='color: white'>Erika</p>"

@@ -251,6 +251,10 @@ def test_markup_that_is_not_shown_is_left_out(markup: str) -> None:
         ("<body link=ffffff><a href=a>secret</a>", remarks.SAME_COLOUR),
         ("<details><p>secret</p>secret<summary></summary></details>", remarks.COLLAPSED),
         ("<p hidden=until-found>secret</p>", remarks.COLLAPSED),
+        ("<div role=tabpanel hidden>secret</div>", remarks.HIDDEN_TAB),
+        ("<style>.tab-pane { display: none }</style><div class='fade tab-pane'>secret</div>", remarks.HIDDEN_TAB),
+        ("<div class=tabbed-block style='visibility: hidden'><p>secret</div>", remarks.HIDDEN_TAB),
+        ("<div class=TabContent style='display: none'>secret</div>", remarks.HIDDEN_TAB),
         ("<s>secret</s>", remarks.STRUCK_OUT),
         ("<svg><text>secret</text></svg>", remarks.EMBEDDED),
         ("<iframe srcdoc=secret></iframe>", remarks.EMBEDDED),
@@ -261,6 +265,18 @@ def test_markup_that_is_not_shown_is_left_out(markup: str) -> None:
 )
 def test_a_doubtful_page_gets_a_remark(markup: str, remark: Remark) -> None:
     assert read_page(f"{markup}<p>Shown</p>") == ("Shown", {remark})
+
+
+@pytest.mark.parametrize(
+    "markup",
+    [
+        "<div role=tabpanel>Shown</div>",
+        "<p role=tabpanel hidden> </p>Shown",
+        "<p class=table-content hidden>a</p>Shown",
+    ],
+)
+def test_only_a_hidden_tab_with_text_gets_a_remark(markup: str) -> None:
+    assert read_page(markup) == ("Shown", set())
 
 
 COVER_RULES = """.box { position: relative } .cover, .veiled::after { position: absolute; inset: 0; background: black }
