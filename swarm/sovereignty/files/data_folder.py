@@ -99,10 +99,13 @@ def unknown_format(path: Path, size_bytes: int) -> LeftOut:
     ending = path.suffix.lower()
     if ending in PACKED_SUFFIXES:
         inner_ending = PurePath(path.stem).suffix.lower()
-        why = f"its name tells no format: if it holds text or rows, name it like a.txt{ending} or a.jsonl{ending}"
+        examples = f"a.txt{ending}, a.jsonl{ending} or a.mbox{ending}"
+        why = f"its name tells no format: if it holds text, rows or mail, name it like {examples}"
         return LeftOut(path, _ADVICE_BY_ENDING.get(inner_ending, why), size_bytes)
     if not ending:
-        return LeftOut(path, f"{NO_DATA_FORMAT}: if it is text, add .txt to its name", size_bytes)
+        # Mail programs often store mail without an ending. As plain text, its headers and deleted mails are learnt.
+        advice = "add .mbox to its name if it is a mailbox, .eml if it is one mail, or .txt if it is other text"
+        return LeftOut(path, f"{NO_DATA_FORMAT}: {advice}", size_bytes)
 
     data_bytes = 0 if ending in _NON_TEXT_ENDINGS else size_bytes
     return LeftOut(path, _ADVICE_BY_ENDING.get(ending, NO_DATA_FORMAT), data_bytes)

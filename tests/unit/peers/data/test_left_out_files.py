@@ -75,7 +75,8 @@ def test_a_card_needs_a_label_only_if_a_users_script_sees_the_folder(tmp_path: P
     ("name", "content", "advice"),
     [
         ("all.tar.gz", b"", "an archive: unpack it"),
-        ("part-0.xz", b"", "name it like a.txt.xz or a.jsonl.xz"),
+        ("part-0.xz", b"", "name it like a.txt.xz, a.jsonl.xz or a.mbox.xz"),
+        ("Inbox", b"From ann@example.org Mon Jan  1 09:00:00 2024\n", "add .mbox to its name if it is a mailbox"),
         ("dewiki-pages.xml.bz2", b"", "wikiextractor"),
         ("a.jsonl.gz.part", b"", "an unfinished download"),
         ("shard.bin", GIT_LFS_POINTER, "git lfs pull"),
