@@ -308,11 +308,11 @@ class Gateway:
     def _warn_if_rate_suits_only_muon(self, job: Job) -> None:
         """Warn if the job steps with AdamW at Muon's rate, which is higher than AdamW's only for small models."""
         inner_lr = self._base.inner_lr or self._training.inner_lr
-        max_adamw_lr = MAX_NEW_MODEL_RATES["adamw"]
-        if self._training.recipe.optimizer == "muon" and job.status.uses_only_adam and inner_lr > max_adamw_lr:
+        safe_rate = MAX_NEW_MODEL_RATES["adamw"]
+        if self._training.recipe.optimizer == "muon" and job.status.uses_only_adam and inner_lr > safe_rate:
             self._reporter.warn(
                 f"job {job.path.name} trains with AdamW, but the run's learning rate of {inner_lr:g} is meant for "
-                f"Muon: give the job Muon, or ask the founders for `tapestry run set --inner-lr {max_adamw_lr:g}`"
+                f"Muon: give the job Muon, or ask the founders for `tapestry run set --inner-lr {safe_rate:g}`"
             )
 
     def _keep_last_steps(self, weights: JobWeights) -> None:
