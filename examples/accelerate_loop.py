@@ -27,7 +27,7 @@ def main() -> None:
     torch.manual_seed(options.seed)
     model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(options.config), dtype=torch.float32)
     model = accelerator.prepare(model)  # on its device, before the optimizer takes the parameters
-    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # the only folder that a sandboxed trainer can write
+    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # where a sandboxed script can keep its results
     kept = scratch / "optimizer.pt"
     with swarm.join() as run:  # (1) new: takes the place that the peer has kept for this script
         rounds = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=options.lr))  # (2) new: run.wrap(model, ...)

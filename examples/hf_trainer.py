@@ -56,7 +56,7 @@ def main() -> None:
     options = read_options()
     config = AutoConfig.from_pretrained(options.config)
     model = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
-    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # the only folder that a sandboxed trainer can write
+    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # where a sandboxed script can keep its results
     arguments = TrainingArguments(
         output_dir=str(scratch / "hf"),
         per_device_train_batch_size=options.batch,

@@ -47,7 +47,7 @@ def main() -> None:
             if optimizer.round != trained_for:
                 print(f"round {trained_for}: loss {loss.item():.4f}", flush=True)
 
-    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # the only folder that a sandboxed trainer can write
+    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # where a sandboxed script can keep its results
     model.save_pretrained(scratch / "shared-base")  # where the peer takes the result from
     print(f"adapter of round {optimizer.final_round}")
 

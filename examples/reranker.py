@@ -79,7 +79,7 @@ def train(options: argparse.Namespace) -> None:
             optimizer.step()
             optimizer.zero_grad()
 
-    scratch = Path(os.environ["TAPESTRY_SCRATCH"])  # the only folder that a sandboxed trainer can write
+    scratch = Path(os.environ["TAPESTRY_SCRATCH"])  # where a sandboxed script can keep its results
     model.save_pretrained(scratch / "shared-base")
 
 

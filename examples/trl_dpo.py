@@ -24,8 +24,9 @@ import swarm
 
 def main() -> None:
     options = read_options()
-    scratch = Path(os.environ["TAPESTRY_SCRATCH"])  # the only folder that a sandboxed script can write
-    pairs = Dataset.from_json(options.pairs, cache_dir=str(scratch / "datasets"))
+    scratch = Path(os.environ["TAPESTRY_SCRATCH"])  # where a sandboxed script can keep its results
+    cache = Path(os.environ["XDG_CACHE_HOME"])  # unlike `scratch`, it is hidden from the node, which has the network
+    pairs = Dataset.from_json(options.pairs, cache_dir=str(cache / "datasets"))
     has_gpu = torch.cuda.is_available()
 
     with swarm.join() as run:  # (1) takes the place that the peer has kept for this script

@@ -42,8 +42,9 @@ def correct_answer(completions: list[str | Messages], answer: list[str | int], *
 
 def main() -> None:
     options = read_options()
-    scratch = Path(os.environ["TAPESTRY_SCRATCH"])  # the only folder that a sandboxed script can write
-    problems = Dataset.from_json(options.problems, cache_dir=str(scratch / "datasets"))
+    scratch = Path(os.environ["TAPESTRY_SCRATCH"])  # where a sandboxed script can keep its results
+    cache = Path(os.environ["XDG_CACHE_HOME"])  # unlike `scratch`, it is hidden from the node, which has the network
+    problems = Dataset.from_json(options.problems, cache_dir=str(cache / "datasets"))
     has_gpu = torch.cuda.is_available()
 
     with swarm.join() as run:  # (1) takes the place that the peer has kept for this script

@@ -90,7 +90,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--state", help="state folder; a second loop on one machine needs its own")
     parser.add_argument("--policy", help="policy file that labels the data; a run without --open needs one")
     parser.add_argument("--listen", default="/ip4/0.0.0.0/tcp/0", metavar="MULTIADDR", help="where to listen")
-    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # the only folder that a sandboxed trainer can write
+    scratch = Path(os.environ.get("TAPESTRY_SCRATCH", "."))  # where a sandboxed script can keep its results
     parser.add_argument("--out", default=str(scratch / "trained.safetensors"), help="where to write the Shared Base")
     return parser.parse_args()
 

@@ -34,7 +34,7 @@ from swarm.versioning import serialization
 ORDERS = (*(1 + tenth / 10 for tenth in range(1, 100)), *map(float, range(11, 64)), 128.0, 256.0, 512.0, 1024.0)
 """The Renyi orders that are tried. They are dp-accounting's, so both libraries agree even if a high order is best."""
 ACCOUNT = "privacy-account.json"
-"""The account's file. It is in the trainer's scratch folder, the only folder that the trainer can write to."""
+"""The account's file. It is in the trainer's scratch folder, the only part of the state that it can write to."""
 
 
 class Charge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -39,6 +39,7 @@ from peers.running.sinks import parse_sink
 from peers.running.trainer_launch import TrainerLaunch
 from swarm.errors import PolicyError
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.sandbox import kernel
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
@@ -192,7 +193,11 @@ class OwnText:
         )
         needs_packed_copy = self.dp is None and not training.command
         packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
-        return node, replace(training, data_files=trainer_data, packed=packed, required=policy.isolation)
+        # Without any sandbox, the node could open caches and temporary files wherever they are.
+        private = create_copy_folder(self._state, self._data) if kernel.is_supported() else None
+        return node, replace(
+            training, data_files=trainer_data, packed=packed, private=private, required=policy.isolation
+        )
 
     def _hash_remaining_files(
         self, selection: DataSelection, screen: Screen

@@ -368,7 +368,7 @@ class Peer:
 
         assert trainer.stderr is not None
         self._stderr_tail = StderrTail(trainer.stderr, log_fd=self._output_fd if training.command else None)
-        self._trainer_activity = ProgressMonitor(trainer.pid, scratch.path, OUTPUT)
+        self._trainer_activity = ProgressMonitor(trainer.pid, scratch.writable, scratch.path / OUTPUT)
         self._scratch = scratch
         self._is_trainer_killed = False
         return trainer

@@ -36,6 +36,8 @@ class TrainerLaunch:
     """The folder that the trainer may read and the node may not; None for the run's own corpora."""
     packed: Path | None = None
     """The folder in which the built-in trainer keeps the text as tokens. The node may not open it either."""
+    private: Path | None = None
+    """The folder for the trainer's caches and temporary files, which may hold text. It is hidden like `packed`."""
     options: TrainerSetup = field(default_factory=TrainerSetup)
     adopted: Path | None = None
     """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
@@ -65,7 +67,7 @@ class TrainerLaunch:
     @property
     def hidden(self) -> tuple[Path, ...]:
         """The folders that the node may not read."""
-        return tuple(filter(None, (self.data, self.packed, self.cluster)))
+        return tuple(filter(None, (self.data, self.packed, self.private, self.cluster)))
 
     def readable(self, state: Path) -> tuple[Path, ...]:
         """Return the paths that the trainer may read: its data, the run's corpora, and the model's files."""
@@ -91,11 +93,12 @@ class TrainerLaunch:
         if self._may_read_corpora:
             names.append(CORPORA_NAME)
         try:
-            scratch = Scratch(state)
+            scratch = Scratch(state, self.private)
             for name in names:
                 (state / name).mkdir(exist_ok=True)
         except OSError as error:
-            raise StateError(f"cannot use the state folder {state}: {error.strerror}") from None
+            folders = f"{state} or {self.private}" if self.private else state
+            raise StateError(f"cannot use the state folder {folders}: {error.strerror}") from None
 
         if self.cluster is not None:
             with disk_errors(self.cluster):

@@ -16,11 +16,11 @@ from pathlib import Path
 
 import msgspec
 
-from peers.data.shards.own import erase
+from peers.data.shards.own import copy_locations, erase
 from peers.training.state.files import remove_saved_state
 from swarm.errors import StateError, disk_errors
 from swarm.platform.errors import LockingError
-from swarm.platform.files import remove_tree
+from swarm.platform.files import is_own_folder, remove_tree
 from swarm.platform.locks import is_locked, lock_file
 from swarm.sandbox.start import SCRATCH_NAME, TEMPORARY
 from swarm.sovereignty.withdrawn import WithdrawnData, WithdrawnList, count_withdrawals, read_withdrawn
@@ -72,7 +72,8 @@ def carry_out(state: Path) -> None:
         remove_half_written(state / SCRATCH_NAME)  # the trainer may have been killed while it saved its state
     if not all(data.is_acknowledgement for data in pending):
         erase_local_parameters(state)  # they would pass what they have learnt on to the shared gradients
-    remove_tree(state / TEMPORARY, ignore_errors=True)
+    for folder in (state, *filter(is_own_folder, copy_locations(state))):
+        remove_tree(folder / TEMPORARY, ignore_errors=True)
 
     done = _Done(tuple((data.id, data.at) for data in withdrawn), tuple(map(str, erased)))
     replace_file(state / _DONE_FILE, [serialization.to_json(done)])

@@ -30,6 +30,6 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The folder that a gateway shares with its cluster's job. A gateway gets no data."""
     options: TrainerSetup
     scratch: str = ""
-    """The only folder besides `packed` and `cluster` that the trainer may write to. It keeps state for a restart."""
+    """The folder in which the trainer keeps its state for a restart, and exchanges files with the node."""
     export: str
     """The folder to create at the end, for the Shared Base in the format of `transformers`."""

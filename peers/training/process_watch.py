@@ -8,7 +8,9 @@ import os
 import subprocess
 import sys
 import threading
+from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import IO
 
@@ -52,13 +54,13 @@ class StderrTail:
 
 
 class ProgressMonitor:
-    """Notes when a trainer last made progress, by using a processor or by writing into its scratch folder."""
+    """Notes when a trainer last made progress, by using a processor or by writing into its folders."""
 
-    def __init__(self, pid: int, scratch: Path, ignored: str) -> None:
-        """`ignored` names the file in the scratch folder that takes the trainer's output, which is not progress."""
+    def __init__(self, pid: int, folders: Sequence[Path], ignored: Path) -> None:
+        """`ignored` is the file that takes the trainer's output, which is not progress."""
         self._pid = pid
-        self._scratch = scratch
-        self._ignored = scratch / ignored
+        self._folders = folders
+        self._ignored = ignored
         self._last_reading: tuple[float, int] | None = None
         self._progress_at_s = process_s()
 
@@ -73,7 +75,7 @@ class ProgressMonitor:
 
     def _written_bytes(self) -> int:
         total = 0
-        for folder, _, names in os.walk(self._scratch):
+        for folder, _, names in chain.from_iterable(map(os.walk, self._folders)):
             for name in names:
                 path = Path(folder, name)
                 if path != self._ignored:

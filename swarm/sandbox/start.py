@@ -12,6 +12,7 @@ from swarm.platform.files import remove_tree
 from swarm.runtime.hub_code import NO_HUB_KERNELS
 from swarm.sandbox import places
 from swarm.sandbox.levels import CONFINED, NONE
+from swarm.sandbox.private_folders import move_and_link, remove_link
 from swarm.sandbox.spec import Spec
 
 CONTROL_VARIABLE = "TAPESTRY_CONTROL_FD"
@@ -19,11 +20,14 @@ SHARED_VARIABLE = "TAPESTRY_SHARED_FD"
 FILE_VARIABLE = "TAPESTRY_FILE_FD"
 """These environment variables pass descriptors to a script, and tell `swarm.join` that it runs as a peer's trainer."""
 SCRATCH_VARIABLE = "TAPESTRY_SCRATCH"
-"""The environment variable that names the folder which a sandboxed script can write."""
+"""The environment variable that names the folder in which a sandboxed script keeps its results."""
 
 SCRATCH_NAME = "trainer"
 """The name of that folder within the state folder."""
 TEMPORARY = f"{SCRATCH_NAME}/tmp"
+_CACHE = f"{SCRATCH_NAME}/cache"
+_PRIVATE_FOLDERS = (TEMPORARY, _CACHE, f"{SCRATCH_NAME}/datasets")
+"""The folders that may hold text. Copies of earlier releases' DPO and GRPO examples cache their rows in the last."""
 
 _CACHES = {
     "XDG_CACHE_HOME": "",
@@ -33,25 +37,44 @@ _CACHES = {
     "MIOPEN_USER_DB_PATH": "miopen",
     "MIOPEN_CUSTOM_CACHE_DIR": "miopen",
 }
-"""Where libraries should cache compiled code, within the scratch folder. Their default, the home folder, is hidden."""
+"""Where libraries should cache compiled code, within `Scratch.cache`. Their default, the home folder, is hidden."""
 
 _LAUNCHER = Path(__file__).resolve().parent
 """This package's folder. Python runs its `__main__.py`, which calls `launcher.main`."""
 
 
 class Scratch:
-    """A trainer's folders within the state folder."""
+    """A trainer's folders."""
 
-    def __init__(self, state: Path) -> None:
-        """Create the folders, and remove an earlier trainer's temporary files. Raises OSError."""
+    def __init__(self, state: Path, private: Path | None = None) -> None:
+        """Create the folders, and remove an earlier trainer's temporary files. Raises OSError.
+
+        Args:
+            private: A folder that the node cannot open, for caches and temporary files. By default they are in `state`.
+        """
+        parent = private or state
         self.path = state / SCRATCH_NAME
-        """The folder that the trainer can write."""
+        """The folder for the trainer's results, and for the files that it shares with the node."""
         self.root = state / "trainer.root"
         """An empty folder, on which the trainer's own file system is mounted."""
-        self.temporary = state / TEMPORARY
-        remove_tree(self.temporary, ignore_errors=True)
-        for folder in (self.path, self.root, self.temporary):
+        self.temporary = parent / TEMPORARY
+        self.cache = parent / _CACHE
+        self.writable = (self.path,) if private is None else (self.path, private / SCRATCH_NAME)
+        """The folders that the trainer can write, which contain `temporary` and `cache`."""
+
+        for name in _PRIVATE_FOLDERS:
+            remove_link(state / name)
+        for folder in (state / TEMPORARY, self.temporary):
+            remove_tree(folder, ignore_errors=True)
+        for folder in (*self.writable, self.root, self.temporary):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if private is None:
+            return
+
+        if not self.cache.exists():
+            (state / _CACHE).mkdir(exist_ok=True)  # A new cache gets a link too, since a script may use that path.
+        for name in _PRIVATE_FOLDERS:
+            move_and_link(state / name, private / name)
 
 
 def start_sandboxed(
@@ -84,7 +107,7 @@ def start_sandboxed(
         shared_fd: The descriptor of the vectors that it shares with the node in memory.
         programs: The folders and files that it may execute, besides Python's.
         data: The folders and files that it may read.
-        scratch: The folder that it may write.
+        scratch: The folders that it may write.
         output: Its standard output, as for `subprocess`.
         errors: Its standard error.
         required: The lowest acceptable level (`swarm.sandbox.levels`).
@@ -104,7 +127,7 @@ def start_sandboxed(
         run=(*places.python_paths(), *libreoffice.needed_paths(), *(str(Path(path).absolute()) for path in programs)),
         read=tuple(str(path.absolute()) for path in data),
         files=places.system_settings(),
-        write=(str(scratch.path.absolute()), *(str(path.absolute()) for path in writable)),
+        write=tuple(str(path.absolute()) for path in (*scratch.writable, *writable)),
         root=str(scratch.root.absolute()),
         folder=str(Path.cwd()),
         required=required,
@@ -147,12 +170,11 @@ def _build_environment(spec: Spec, scratch: Scratch, withheld: Collection[str]) 
             environment[name] = value
     environment.update(NO_HUB_KERNELS)
 
-    scratch_path = scratch.path.absolute()
     environment["TMPDIR"] = str(scratch.temporary.absolute())
     for name, folder in _CACHES.items():
-        environment[name] = str(scratch_path / "cache" / folder)
+        environment[name] = str(scratch.cache.absolute() / folder)
     environment[CONTROL_VARIABLE] = str(spec.control_fd)
     environment[SHARED_VARIABLE] = str(spec.shared_fd)
     environment[FILE_VARIABLE] = str(spec.file_fd)
-    environment[SCRATCH_VARIABLE] = str(scratch_path)
+    environment[SCRATCH_VARIABLE] = str(scratch.path.absolute())
     return environment

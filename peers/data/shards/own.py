@@ -5,7 +5,8 @@ as to the text, and only its owner can read it. If the text, its policy, the run
 documents changes, the peer erases the copy and packs it again.
 
 Only the held-out samples (`pinned.py`) pass from one copy to the next. While there is no copy, their file waits in the
-folder above, so an interruption loses nothing.
+folder above, so an interruption loses nothing. The trainer's caches and temporary files (`swarm.sandbox.start.Scratch`)
+are in that folder too, and are no part of a copy.
 """
 
 import os
@@ -35,6 +36,7 @@ from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import format_size
 from swarm.errors import DataError, StateError, UsageError
 from swarm.platform.files import is_own_folder, remove_file, remove_tree, rename_path, user_id
+from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.disk import sync_folder
 
 _SUFFIX = ".packed"
@@ -202,7 +204,7 @@ def erase(state: Path, dataset: str) -> tuple[Path, ...]:
     for location in copy_locations(state):
         corpus = _read_corpus(location / _FOLDER_NAME)
         # Shards without a manifest, as after interrupted packing, may be of any data set.
-        may_have_dataset = any(location.rglob("shard-*")) if corpus is None else _has_dataset(corpus, dataset)
+        may_have_dataset = _has_shards(location) if corpus is None else _has_dataset(corpus, dataset)
         if not may_have_dataset and not _may_have_waiting_sample(location, dataset):
             continue
         try:
@@ -211,6 +213,10 @@ def erase(state: Path, dataset: str) -> tuple[Path, ...]:
             raise StateError(f"{location} cannot be removed: {error.strerror}") from None
         erased.append(location)
     return tuple(erased)
+
+
+def _has_shards(location: Path) -> bool:
+    return any(not path.is_relative_to(location / SCRATCH_NAME) for path in location.rglob("shard-*"))
 
 
 def _may_have_waiting_sample(location: Path, dataset: str) -> bool:
@@ -227,7 +233,7 @@ def _may_have_waiting_sample(location: Path, dataset: str) -> bool:
 
 
 def _erase_copy(location: Path, dataset: str) -> None:
-    """Delete everything in a location but the samples of other data sets. Raises OSError."""
+    """Delete everything in a location but the samples of other data sets and the trainer's caches. Raises OSError."""
     # If those cannot be saved, as on a full disk, erasing matters more.
     with suppress(OSError, StateError):
         pins = _erase_all_but_pins(location) if is_own_folder(location) else NO_PINS
@@ -235,11 +241,15 @@ def _erase_copy(location: Path, dataset: str) -> None:
         if others:
             write_pins(location, msgspec.structs.replace(pins, samples=others, skipped={}))
             return
-    remove_tree(location)
+    if is_own_folder(location) and (location / SCRATCH_NAME).exists():
+        _remove_all_but_pins_and_caches(location)
+        remove_file(location / PINS_NAME, missing_ok=True)
+    else:
+        remove_tree(location)
 
 
 def _erase_all_but_pins(location: Path) -> Pins:
-    """Move the pins out of a copy, delete everything else, and return them. Raises OSError or StateError."""
+    """Move the pins out of a copy, delete the rest of it, and return them. Raises OSError or StateError."""
     folder = location / _FOLDER_NAME
     if is_own_folder(folder):
         # The manifest goes first, so that nobody takes the shards without their pins for a finished copy.
@@ -248,12 +258,18 @@ def _erase_all_but_pins(location: Path) -> Pins:
             rename_path(folder / PINS_NAME, location / PINS_NAME)
         sync_folder(location)
 
+    _remove_all_but_pins_and_caches(location)
+    return _read_usable_pins(location)
+
+
+def _remove_all_but_pins_and_caches(location: Path) -> None:
     for path in location.iterdir():
+        if path.name == SCRATCH_NAME:
+            continue
         if path.is_dir() and not path.is_symlink():
             remove_tree(path)
         elif path.name != PINS_NAME or path.is_symlink():
             remove_file(path)
-    return _read_usable_pins(location)
 
 
 def _pin_existing_copy(folder: Path, blank: Pins, encoding: Encoding, tokenizer: str) -> None:

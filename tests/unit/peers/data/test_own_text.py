@@ -25,6 +25,7 @@ from swarm.errors import DataError
 from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox import landlock
+from swarm.sandbox.start import Scratch
 from swarm.sovereignty.labels import Label
 from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY, make_trainer_data
 from tests.unit.peers.data.packing import pack_corpus, write_tokenizer
@@ -153,6 +154,19 @@ def test_a_withdrawal_erases_shards_whose_packing_was_interrupted(state: Path, t
 
     assert own.erase(state, dataset="letters") == (unfinished.parent,)
     assert not unfinished.exists()
+
+
+def test_trainers_caches_are_no_part_of_the_copy(data: Path, state: Path) -> None:
+    location = own.create_copy_folder(state, data)
+    cached = Scratch(state, location).cache / "shard-of-a-script"
+    cached.touch()
+    assert own.erase(state, dataset="letters") == ()
+
+    pack_own_text(data, state)
+    own.erase(state, dataset="letters")
+
+    assert cached.exists()
+    assert [path.name for path in location.iterdir()] == ["trainer"]
 
 
 def test_text_is_packed_again_for_another_tokenizer(data: Path, state: Path) -> None:

@@ -16,6 +16,7 @@ from peers.data.choice import select_data
 from peers.data.contents import CONTENTS_NAME, keep_contents
 from peers.data.fingerprint import describe_datasets, list_contents
 from peers.data.handover import TrainerData
+from peers.data.shards.own import create_copy_folder
 from peers.data.withdrawn import sort_out_withdrawn
 from peers.running.local_text import JobText, OwnText
 from peers.running.options import PeerOptions
@@ -33,7 +34,7 @@ from swarm.charter.withdrawal import DataKind, Withdrawal
 from swarm.errors import PolicyError, StateError, UsageError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.withdrawals import WithdrawalGuard
-from swarm.sandbox.start import SCRATCH_NAME
+from swarm.sandbox.start import SCRATCH_NAME, Scratch
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
@@ -267,6 +268,16 @@ def test_optimizer_state_and_residual_are_erased() -> None:
     withdraw("docs")
 
     assert not any(path.exists() for path in derived)
+
+
+def test_trainers_temporary_files_are_erased() -> None:
+    start_with({"docs/a.txt": "A"})
+    document = Scratch(STATE, create_copy_folder(STATE, DATA)).temporary / "document"
+    document.write_text("A")
+
+    withdraw("docs")
+
+    assert not document.exists()
 
 
 def test_gate_closes_as_soon_as_the_data_is_withdrawn() -> None:

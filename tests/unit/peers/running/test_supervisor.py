@@ -4,17 +4,26 @@ The trainer exports into its own scratch folder, from which `take_export` moves 
 statement of its origin beside it. `Peer._follow` is the supervisor's loop, which runs until the node process ends.
 """
 
+import errno
+import os
+import socket
+import subprocess
+import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from rich.console import Console
 
 from peers.data.handover import TrainerData
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.provenance.subjects import STATEMENT_NAME
+from peers.running.local_text import OwnText
 from peers.running.options import PeerOptions
 from peers.running.run import run
+from peers.running.screen import Screen
 from peers.running.supervisor import Peer, take_export
 from peers.running.totals import describe_saved_model
 from peers.running.trainer_launch import TrainerLaunch
@@ -23,15 +32,29 @@ from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s
 from swarm.errors import StateError
+from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.sandbox import landlock
 from swarm.storage.local_folder import LOCAL_MODEL, local_folder
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
+from tests.needs import NEEDS_LANDLOCK
+from tests.unit.peers.data.own_text import PRIVATE_TEXT_POLICY
 from tests.unit.peers.running.recorded_screen import RecordedScreen
 
 WEIGHTS = "model.safetensors"
+LETTER = "Dear Ada"
+CACHING_SCRIPT = """
+import os, tempfile
+scratch = os.environ["TAPESTRY_SCRATCH"]
+for folder in (os.environ["XDG_CACHE_HOME"], tempfile.mkdtemp(), scratch + "/datasets"):
+    with open(folder + "/letter", "a") as file:
+        file.write(" and Bo")
+    print(os.path.realpath(file.name))
+"""
+"""Adds to a file in its cache, in a temporary folder as for an office file, and where the examples once cached rows."""
 
 
 @pytest.fixture
@@ -109,6 +132,112 @@ def test_a_second_start_leaves_the_running_peers_files_alone(state: Path) -> Non
         run(PeerOptions(state=state), RecordedScreen(state, is_detailed=True).screen, listeners=())
 
     assert trainers_file.read_text() == "work in progress"
+
+
+def prepare_own_text(state: Path, *command: str) -> TrainerLaunch:
+    """Return the launch of a script, or else of the built-in trainer, on a folder of private text."""
+    data = state.with_name("data")
+    data.mkdir(exist_ok=True)
+    (data / "policy.toml").write_text(PRIVATE_TEXT_POLICY)
+    (data / "a.txt").write_text(LETTER)
+    launch = TrainerLaunch(data_files=TrainerData(trained=()), data=data, command=command)
+    config = NodeConfig(join=(), state=str(state), jurisdiction="DE")
+    screen = Mock(Screen, console=Console(quiet=True))
+    return OwnText(PeerOptions(state=state), data).add_to(config, launch, screen)[1]
+
+
+def write_earlier_caches(state: Path, *names: str) -> list[Path]:
+    """Write files into the scratch folder, where release 0.11 kept a trainer's caches."""
+    paths = [state / "trainer" / name for name in names]
+    for path in paths:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(LETTER)
+    return paths
+
+
+def can_node_open(path: Path, state: Path, launch: TrainerLaunch) -> bool:
+    confinement = sandbox.build(NodeConfig(join=(), state=str(state)), state, launch.hidden)
+    assert confinement.hide_data
+    assert confinement.ruleset is not None
+    confine = partial(landlock.restrict_self, confinement.ruleset)
+    reader = subprocess.run(["cat", path], capture_output=True, check=False, preexec_fn=confine)
+    os.close(confinement.ruleset)
+    return reader.returncode == 0
+
+
+@NEEDS_LANDLOCK
+def test_node_cannot_open_a_scripts_caches_or_temporary_files(state: Path) -> None:
+    write_earlier_caches(state, "cache/letter", "datasets/letter")
+    launch = prepare_own_text(state, sys.executable, "-c", CACHING_SCRIPT)
+    supervisor = Peer(NodeConfig(join=(), state=str(state)), launch, on_event=lambda _: None)
+    node_end, trainer_end = socket.socketpair()
+    log = state / "trainer/output.log"
+
+    with (
+        node_end,
+        trainer_end,
+        supervisor._start_trainer(Mock(control=trainer_end, shared_fd=-1, file_fd=-1)) as script,
+    ):
+        assert script.wait() == 0, log.read_text()
+        assert supervisor._stderr_tail is not None
+        supervisor._stderr_tail.after_end()
+    supervisor._close_output()
+
+    written = [Path(line) for line in log.read_text().splitlines()]
+    assert [path.read_text() for path in written] == [f"{LETTER} and Bo", " and Bo", f"{LETTER} and Bo"]
+    assert [path for path in (log, *written) if can_node_open(path, state, launch)] == [log]
+
+
+@NEEDS_LANDLOCK
+def test_built_in_trainers_temporary_files_are_hidden_from_the_node_and_removed_at_the_next_start(state: Path) -> None:
+    launch = prepare_own_text(state)
+    document = launch.create_folders(state).temporary / "document"
+    document.write_text(LETTER)
+
+    assert not can_node_open(document, state, launch)
+    assert (state / "trainer/tmp/document").exists(), "the supervisor reads the trainer's reports by this path"
+    launch.create_folders(state)
+    assert not document.exists()
+
+
+@NEEDS_LANDLOCK
+def test_interrupted_move_of_earlier_caches_to_another_disk_is_completed(
+    state: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cached = write_earlier_caches(state, "cache/hub/a", "cache/hub/b")
+    link = state / "trainer/cache/hub/link"
+    link.symlink_to("a")
+    launch = prepare_own_text(state, "script")
+    with monkeypatch.context() as patch:
+        patch.setattr("os.rename", Mock(side_effect=OSError(errno.EXDEV, "Invalid cross-device link")))
+        patch.setattr("shutil.copystat", Mock(side_effect=[None, OSError(errno.ENOSPC, "No space left on device")]))
+        with pytest.raises(StateError, match=r"state\.packed: No space left"):
+            launch.create_folders(state)
+
+    launch.create_folders(state)
+
+    assert [path.read_text() for path in (*cached, link)] == [LETTER] * 3
+    assert not any(can_node_open(path, state, launch) for path in cached)
+
+
+@NEEDS_LANDLOCK
+def test_caches_follow_a_state_folder_that_is_moved_with_its_packed_folder(state: Path) -> None:
+    write_earlier_caches(state, "cache/letter")
+    prepare_own_text(state, "script").create_folders(state)
+    state.with_suffix(".packed").rename(state.with_name("moved.packed"))
+    moved = state.rename(state.with_name("moved"))
+
+    prepare_own_text(moved, "script").create_folders(moved)
+
+    assert (moved / "trainer/cache/letter").read_text() == LETTER
+
+
+def test_peer_that_starts_again_without_its_text_has_a_temporary_folder_that_its_trainer_can_write(state: Path) -> None:
+    prepare_own_text(state).create_folders(state)
+
+    scratch = TrainerLaunch(data_files=TrainerData(trained=()), data=None).create_folders(state)
+
+    assert scratch.temporary.resolve(strict=True).is_relative_to(scratch.path)
 
 
 def make_supervisor(state: Path, emitted: list[events.AnyEvent], *, adopted: Path | None = None) -> Peer:

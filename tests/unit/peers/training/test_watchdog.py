@@ -104,7 +104,7 @@ def test_export_is_ended_when_it_stops_making_progress(
     path = tmp_path / file_name
     path.parent.mkdir(exist_ok=True)
     peer = make_peer(tmp_path, command=["script"])
-    peer._trainer_activity = ProgressMonitor(pid=0, scratch=tmp_path, ignored=OUTPUT)
+    peer._trainer_activity = ProgressMonitor(pid=0, folders=[tmp_path], ignored=tmp_path / OUTPUT)
     trainer = ExportingTrainer(clock, path, writes)
 
     peer._await_export(cast("subprocess.Popen[bytes]", trainer))
@@ -131,7 +131,7 @@ def test_cpu_use_counts_as_progress_only_when_requested(tmp_path: Path, clock: C
     # As with a sandboxed trainer, the work is done by a child of the watched process.
     shell = subprocess.Popen(["sh", "-c", f"{sys.executable} -c 'while True: pass' & wait"])
     try:
-        monitor = ProgressMonitor(shell.pid, scratch=tmp_path, ignored=OUTPUT)
+        monitor = ProgressMonitor(shell.pid, folders=[tmp_path], ignored=tmp_path / OUTPUT)
         monitor.quiet_s(counts_work=True)  # takes the first reading
         cpu_before_s = process_watch.cpu_s(shell.pid)
         while process_watch.cpu_s(shell.pid) == cpu_before_s:
