@@ -222,6 +222,9 @@ class Swarm:
         Load no weights afterwards, because the next step would refuse them. You may load the optimizer's own state.
         Buffers and frozen parameters stay out of the rounds, unless the charter was made with them.
 
+        The optimizer adds no differential privacy, which only the built-in trainer gives. If the run or your policy
+        demands it, `swarm.join` has already refused the loop.
+
         Args:
             optimizer: One optimizer, or a list of all that train the model. The returned optimizer steps them in
                 order. A loop that steps them itself calls `count_step` instead.
@@ -233,8 +236,8 @@ class Swarm:
 
         Raises:
             UsageError: This run has already wrapped a model, a pattern in `local` matches nothing, or the run cannot
-                have local parameters because it averages gradients or demands differential privacy. A run that averages
-                gradients also refuses an optimizer whose step it cannot make.
+                have local parameters because it averages gradients. Such a run also refuses an optimizer whose step it
+                cannot make.
             StateError: The stored local parameters are damaged.
             NetworkError: The node process has ended, for example because this model is not the charter's.
             ModelError: Nothing keeps the models of several ranks in sync, or the model's adapter, frozen weights or
