@@ -123,7 +123,7 @@ def _new_revocations(rules: Rules, signer: PeerId, peer: PeerId, member: str, re
     """Return the revocations that are still needed to ban a peer which shows a passport of `member`."""
     charter = rules.charter
     members = [member]
-    if charter.is_public and len(charter.members) == 1:
+    if charter.admits_volunteers and len(charter.members) == 1:
         # A volunteer that the founder has admitted has two passports, and could otherwise continue with the other.
         members = [OPEN_MEMBER, charter.members[0].name]
     revocations = [_new_revocation(rules, signer, peer, name, reason) for name in members]

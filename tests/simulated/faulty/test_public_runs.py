@@ -16,7 +16,7 @@ from peers.cli.run.visit import Outcome
 from swarm import events
 from swarm.chain.position import ChainPosition, check_batch, stored_position, walk_stored_chain
 from swarm.charter import passport as passports
-from swarm.charter.admission import Refused
+from swarm.charter.admission import Reason, Refused
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import with_needs
 from swarm.errors import NetworkError, PassportError, UsageError
@@ -77,10 +77,10 @@ def leaders_so_far(sim: Simulation) -> set[str]:
 
 
 class PublicRun:
-    """A simulated public run whose peers also keep names and passports in state folders, as real nodes do."""
+    """A simulated run with volunteers whose peers also keep names and passports in state folders, as real nodes do."""
 
-    def __init__(self, folder: Path) -> None:
-        self.sim = Simulation(as_public(OPEN_CHARTER))
+    def __init__(self, folder: Path, charter: Charter | None = None) -> None:
+        self.sim = Simulation(charter or as_public(OPEN_CHARTER))
         self.folder = folder
 
     async def begin(self, *names: str) -> None:
@@ -226,6 +226,30 @@ async def test_trusted_volunteers_become_voters_and_a_ban_withdraws_both_their_p
         assert isinstance(ctx.run.rules.admit(passport, id_of(1), ctx.peer.wall_clock()), Refused)
     with pytest.raises(PassportError, match="is banned"):
         await run.trust(id_of(1))
+    await sim.finish()
+
+
+@pytest.mark.parametrize("is_online", [True, False], ids=["has its passport", "would get its passport later"])
+@in_virtual_time
+async def test_a_ban_in_an_open_run_withdraws_both_passports_too(tmp_path: Path, is_online: bool) -> None:
+    run = PublicRun(tmp_path, OPEN_CHARTER)
+    sim = run.sim
+    await run.begin("ada", "bo")
+    volunteers_passport = engine_of(sim, 1).passport.signed()
+    if not is_online:
+        await kill_until_missed(sim, 1, by=SERVER)
+    await run.trust(id_of(1))
+    await run_more_rounds(sim, 2)
+
+    await run_ban(sim, [id_of(1)])
+    if is_online:
+        sim.kill(1)
+
+    ctx = round_context(sim, SERVER)
+    now_s = ctx.peer.wall_clock()
+    founders_passport = ctx.run.rules.issue_passport(MEMBER_KEYS[0], id_of(1), "DE", passports.RUN_END, now_s)
+    for passport in (volunteers_passport, founders_passport):
+        assert ctx.run.rules.admit(passport, id_of(1), now_s) == Refused(Reason.REVOKED)
     await sim.finish()
 
 
