@@ -198,7 +198,7 @@ async def sign_or_propose(
     """Sign the documents, and return them encoded if this signature and those already in the run complete them.
 
     Otherwise the signature is posted to the run and written to `file`, and the returned outcome says how the others
-    sign. A new proposal gets a file in the current folder.
+    sign. The first signer of a proposal gets a file in the current folder.
 
     Raises:
         CharterError: The key may not sign.
@@ -212,7 +212,9 @@ async def sign_or_propose(
 
     board = await fetch_board(visit, rules)
     proposal_id = id_of(signed)
-    is_new = all(open_proposal.id != proposal_id for open_proposal in board.proposals())
+    # An invited member's admission is listed as soon as it has replied, so a listed proposal may have no signer yet.
+    listed = [open_proposal for open_proposal in board.proposals() if open_proposal.id == proposal_id]
+    is_first_signer = not any(open_proposal.signers for open_proposal in listed)
     holders = await board.publish(board.statement_for(signed, visit.key), visit.entrance.caller, visit.boards)
     is_posted = bool(holders)
     # Collect the others' signatures only after publishing ours, so that one of two last signers sees the other.
@@ -221,23 +223,29 @@ async def sign_or_propose(
     if not proposal.count_missing_signatures(signed, rules):
         return encoded
 
-    if file or is_new or not is_posted:
+    short_id = proposal_id[:SHORT_ID] if is_posted else None
+    is_named_by_id = bool(listed) and is_posted and not file
+    if is_first_signer or not is_named_by_id:
         file = _save_proposal(b"".join(encoded), file, is_posted=is_posted)
-    return _explain_how_to_sign(visit, signed, rules, file, proposal_id[:SHORT_ID] if is_posted else None)
+    if file and not is_named_by_id:
+        next_command = f"tapestry run sign {visit.invite} --identity KEY {shell_word(Path(file.name))}"
+    else:
+        next_command = f"tapestry run sign {visit.invite} --identity KEY --proposal {short_id}"
+    return _explain_how_to_sign(visit, signed, rules, file, short_id, next_command)
 
 
 def _explain_how_to_sign(
-    visit: Visit, signed: Sequence[proposal.Document], rules: Rules, file: Path | None, short_id: str | None
+    visit: Visit,
+    signed: Sequence[proposal.Document],
+    rules: Rules,
+    file: Path | None,
+    short_id: str | None,
+    next_command: str,
 ) -> AwaitsSignatures:
     """Report who has yet to sign a proposal, which is in `file`, on the run's board under `short_id`, or both."""
     from swarm.governance.wording import unsigned_by
 
     missing = proposal.count_missing_signatures(signed, rules)
-    if file:
-        next_command = f"tapestry run sign {visit.invite} --identity KEY {shell_word(Path(file.name))}"
-    else:
-        next_command = f"tapestry run sign {visit.invite} --identity KEY --proposal {short_id}"
-
     not_signed = unsigned_by(signed[0], (signature.key for signature in signed[0].signatures), rules)
     outcome = AwaitsSignatures(
         {"file": str(file) if file else None, "next": next_command, "proposal": short_id, "not_signed": not_signed}

@@ -75,7 +75,7 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
     assert rome.end(limit_s=round_s) == 0
     assert (rome.state / "final-model").is_dir()
     assert all(len(digests) == 1 for digests in digests_by_round(rome, *peers).values())
-    assert not list(Path().glob("proposal-*")), "no file was needed"
+    assert len(list(Path().glob("proposal-*"))) == 1, "the first signer writes a file for offline keys"
     return {"counted_in_round": counted.round, "left_after_round": rome.round, "last_round": peers[0].round}
 
 

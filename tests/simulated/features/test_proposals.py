@@ -14,16 +14,17 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from peers.cli.run import members, sign
 from peers.cli.run.set_ import SetOptions
-from peers.cli.run.visit import Outcome, check_founder
+from peers.cli.run.visit import Outcome, Visit, check_founder, fetch_board
 from swarm import events
-from swarm.charter import proposal
+from swarm.charter import files, proposal
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Mean, SecureSum
 from swarm.errors import CharterError, StateError, UsageError
-from swarm.governance.invitations import admission_amendment
+from swarm.governance.invitations import admission_amendment, reply_to
 from swarm.node import proposals
 from swarm.versioning import serialization
 from tests.charters import consortium_charter
+from tests.command_line import tapestry
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter, with_timed_rounds
 from tests.long import LAB, LONG
@@ -37,8 +38,16 @@ from tests.simulated.features.commands import (
 )
 from tests.simulated.features.helpers import ONE_CHUNK
 from tests.simulated.steering import run_as_member
-from tests.simulated.swarm_helpers import counted_peers, finish_and_check, round_context, run_more_rounds, wait_until
+from tests.simulated.swarm_helpers import (
+    counted_peers,
+    finish_and_check,
+    id_of,
+    round_context,
+    run_more_rounds,
+    wait_until,
+)
 from tests.simulation import MEMBER_KEYS, Simulation
+from tests.unit.charter.samples import signed_charter
 
 pytestmark = pytest.mark.usefixtures("simulated_date", "in_temporary_folder")
 
@@ -119,6 +128,31 @@ def test_three_members_of_one_region_train_on_beside_a_second_region(tmp_path: P
 
         await run_more_rounds(sim, 2)
         assert counted_peers(sim, 0) == {0, 1, 2}
+
+    run_virtual(main())
+
+
+def test_an_offline_key_approves_an_invited_member_in_the_first_signers_file() -> None:
+    async def reply_to_invitation(visit: Visit) -> None:
+        board = await fetch_board(visit, visit.entrance.run.rules)
+        await board.publish(reply_to(bytes(16), MEMBER_KEYS[9], id_of(9)), visit.entrance.caller, visit.boards)
+
+    async def main() -> None:
+        sim = await start_members(consortium_charter(genesis=2, members=2, elements=ONE_CHUNK))
+        await sim.until_round(1)
+        await run_invite(sim, "bonn")
+        await run_as_member(sim, reply_to_invitation)
+
+        first = await run_sign_open(sim, member=0)
+
+        assert first.fields["file"]
+        assert first.fields["next"] == f"tapestry run sign INVITE --identity KEY --proposal {first.fields['proposal']}"
+        file = Path(str(first.fields["file"]))
+        files.write(Path("charter.toml"), signed_charter(sim.charter, *MEMBER_KEYS[: len(sim.charter.founders.keys)]))
+        MEMBER_KEYS[1].save(Path("offline.key"))
+        tapestry("charter", "amend", "sign", file, "--charter", "charter.toml", "--identity", "offline.key")
+        assert (await run_sign_file(sim, file, member=0)).fields["in_force"]
+        assert round_context(sim, 0).run.rules.charter.members[-1].name == "bonn"
 
     run_virtual(main())
 
