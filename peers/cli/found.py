@@ -76,7 +76,7 @@ def found(
     ] = None,
     open_: Annotated[
         bool,
-        typer.Option("--open", description="Anyone with the invite may join and vote. Else you admit each machine."),
+        typer.Option("--open", description="Anyone who reaches the run may join and vote. Else you admit each peer."),
     ] = False,
     public: Annotated[
         bool, typer.Option("--public", description="Like --open, but only the peers that you admit vote and lead.")
