@@ -33,7 +33,11 @@ _OUTLASTS_RUN_WARNING = (
 
 
 class RunExpiredError(CharterError):
-    """The charter in force has expired, or this peer's member has left the run."""
+    """The charter in force has expired."""
+
+
+class MemberLeftError(CharterError):
+    """This peer's member has left the run."""
 
 
 @dataclass
@@ -65,7 +69,8 @@ class Membership:
 
         Raises:
             PassportError: The run no longer admits this peer.
-            RunExpiredError: This peer's member has left, or the run has expired and the passport has no end of its own.
+            MemberLeftError: This peer's member has left.
+            RunExpiredError: The run has expired, and the passport has no end of its own.
         """
         while True:
             signed = ctx.peer.passport.signed()
@@ -123,7 +128,7 @@ class Membership:
         return self.rulebook.newest.charter.run.expires
 
 
-def _refusal_error(ctx: Context, signed: SignedPassport, refusal: Refused) -> RunExpiredError | PassportError:
+def _refusal_error(ctx: Context, signed: SignedPassport, refusal: Refused) -> MemberLeftError | PassportError:
     """Return the error that explains why the run no longer accepts this peer's own passport."""
     rules = ctx.replica.rulebook.upcoming.rules
     advice = rules.why_key_change_excludes(signed)
@@ -131,7 +136,7 @@ def _refusal_error(ctx: Context, signed: SignedPassport, refusal: Refused) -> Ru
         return PassportError(advice)
     revocation_reason = rules.revocation_reason(signed)
     if revocation_reason == LEAVES:
-        return RunExpiredError(f"{signed.payload.member} has left the run")
+        return MemberLeftError(f"{signed.payload.member} has left the run")
 
     details = ""
     if revocation_reason:

@@ -20,7 +20,7 @@ from swarm.net.tasks import all_of, cancel_all
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S
 from swarm.node.lifecycle.spawn import CUT_OFF
-from swarm.node.membership import RunExpiredError
+from swarm.node.membership import MemberLeftError, RunExpiredError
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import LAST_ROUND
 from swarm.round.timing import handover
@@ -33,7 +33,7 @@ LEAVE_LIMIT_S = 1.0
 _SCORES_AT_FINISH_S = 30.0
 """How long a peer waits for the other members' scores of the run's final model."""
 _SCORES_AT_MAX_ROUNDS_S = 5.0
-"""The same at `--max-rounds`. It is shorter, because the others may continue without scoring that round."""
+"""The same at `--max-rounds` or the expiry. It is shorter, because the others may not stop in the same round."""
 
 
 class Stopping:
@@ -89,9 +89,11 @@ class Stopping:
         try:
             await asyncio.wait((*own_tasks, *background), return_when=asyncio.FIRST_COMPLETED)
             run_ended = None
+            has_expired = False
             try:
                 _raise_failures((*background, listening, rounds), stop_request)
-            except RunExpiredError as error:
+            except (RunExpiredError, MemberLeftError) as error:
+                has_expired = isinstance(error, RunExpiredError)
                 run_ended = events.RunEnded(round=engine.head.round, is_final=False, reason=str(error))
 
             assert engine.ctx is not None, "the engine has started"
@@ -99,7 +101,7 @@ class Stopping:
                 reason = LAST_ROUND
                 run_ended = self.missed_finish or handover.run_ended_event(engine.ctx)
             else:
-                reason = "asked to stop"
+                reason = LAST_ROUND if has_expired else "asked to stop"
                 await self._hand_over(engine, rounds, daemon_watch)
             if run_ended is not None:
                 self._sink(replace(run_ended, round=engine.head.round))

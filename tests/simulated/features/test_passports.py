@@ -4,6 +4,8 @@ Volunteers sign and renew their own passports, the server's lasts as long as the
 """
 
 import asyncio
+from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -13,7 +15,10 @@ from swarm.charter import passport as passports
 from swarm.charter.passport import RUN_END
 from swarm.errors import CharterError, PassportError
 from swarm.node.discovery.presence import ANNOUNCE_EVERY_S
+from swarm.node.lifecycle.stopping import Stopping
 from swarm.node.membership import OVERTIME_S
+from swarm.node.training.link import NodeEnd
+from swarm.node.training.messages import LAST_ROUND
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.round.monitoring.polling import receive_documents
 from tests.governing import change_charter, make_amendment, make_revocation
@@ -153,9 +158,25 @@ def test_ban_outlasts_passport_renewals_and_restarts() -> None:
     run_virtual(main())
 
 
-def test_all_peers_stop_when_the_run_expires_and_give_the_reason() -> None:
+async def stop_as_a_node_does(sim: Simulation, number: int, state: Path) -> str:
+    """Wait until a peer has to stop, stop it cleanly, and return the reason that its trainer is given."""
+    peer = sim.peers[number]
+    never = asyncio.Event()
+    link = create_autospec(NodeEnd, instance=True)
+    link.listen.side_effect = never.wait
+    link.has_last_scores = asyncio.Event()
+    link.has_last_scores.set()
+    daemon_watch = asyncio.create_task(never.wait())
+
+    await Stopping(state, peer.log_event).run_then_stop(never.wait(), peer.engine, link, daemon_watch, ())
+    _, reason, _ = link.stop.call_args.args
+    return reason
+
+
+def test_all_peers_stop_when_the_run_expires_and_give_the_reason(tmp_path: Path) -> None:
     async def main() -> None:
         sim = await start_run(days=40, round_s=100.0)
+        stopping = asyncio.create_task(stop_as_a_node_does(sim, 3, tmp_path))
 
         sim.skipped_s += 40 * DAY_S
 
@@ -165,6 +186,7 @@ def test_all_peers_stop_when_the_run_expires_and_give_the_reason() -> None:
         for number in ALL_PEERS:
             assert isinstance(fatal_error(sim, number), CharterError)
             assert "ended on 2025-07-25, when its days" in str(fatal_error(sim, number))
+        assert await stopping == LAST_ROUND, "a trainer scores its last base only for this reason"
         await sim.finish()
 
     run_virtual(main())
