@@ -87,12 +87,14 @@ def bootstrap(
         ),
     ] = None,
     plain: Annotated[
-        bool, typer.Option("--plain", description="Only let peers in: keep no model, and do not vote.")
+        bool,
+        typer.Option("--plain", description="Only let peers in: keep no model, and do not vote. It is remembered."),
     ] = False,
     anyway: Annotated[
         bool,
         typer.Option(
-            "--anyway", description="Be an auxiliary peer even on a small machine, or with a new state folder."
+            "--anyway",
+            description="Be an auxiliary peer even on a small machine, with a new state folder, or after --plain.",
         ),
     ] = False,
     reinvite: Annotated[

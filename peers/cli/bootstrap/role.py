@@ -3,10 +3,11 @@
 An *auxiliary* peer also averages, votes and keeps the model. In a run from `tapestry found`, the bootstrap node is such
 a peer, and the first voter. It may stay *plain* only as long as it has no state and can still open the run with another
 peer as the first voter, for which `found` leaves an *opening key* beside the charter. After that, the run may depend on
-its vote.
+its vote. The state folder remembers `--plain`, so that a restart does not begin to show the node single updates.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -26,10 +27,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import AddressScope
 from swarm.net.offered import OfferedAddresses
 from swarm.node.lifecycle.paths import BOOTSTRAP_ADDRESS, BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
+from swarm.storage.disk import replace_file
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import load_restarts
 
+_PLAIN_NAME = "plain"
+"""An empty file in the state folder of a node that has been started with `--plain`."""
 _PLAIN_WARNING = (
     "this node only lets peers in, and does not keep the model. The run needs a peer that others can dial, best one "
     "that is always on: `tapestry join INVITE --no-trainer`"
@@ -49,7 +53,7 @@ class StartingNode:
     state: Path
     plain: bool = False
     anyway: bool = False
-    """Whether `--anyway` overrides the checks of the state folder and the machine."""
+    """Whether `--anyway` overrides an earlier `--plain`, and the checks of the state folder and the machine."""
     has_join_address: bool = False
     """Whether the node was given the address of a peer."""
     passport: Path | None = None
@@ -105,6 +109,9 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
             )
         warn(_PLAIN_WARNING)
         return False
+    if may_be_plain and (start.state / _PLAIN_NAME).exists() and not start.anyway:
+        warn(f"an earlier --plain still applies, which --anyway ends. Until then {_PLAIN_WARNING}")
+        return False
 
     if has_lost_state(start) and not (start.has_join_address or start.anyway):
         # Starting again from round 0, the first voter would sign records that conflict with its earlier ones.
@@ -120,6 +127,12 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     if not (has_state or start.has_join_address):  # then nothing else supplies the initial weights
         _require_file(start.path.with_suffix(".state0.safetensors"))
     return True
+
+
+def remember_plain(state: Path) -> None:
+    """Record that the node with this state folder has been started with `--plain`."""
+    with suppress(StateError):  # The run must start on a full disk too.
+        replace_file(state / _PLAIN_NAME, [])
 
 
 def _can_open_run(start: StartingNode, store: DiskStore) -> bool:

@@ -23,7 +23,7 @@ from peers.cli.bootstrap.draft import serve_draft
 from peers.cli.bootstrap.hook import Hook, parse_hook
 from peers.cli.bootstrap.log import ServerLog, print_line
 from peers.cli.bootstrap.notices import Notices
-from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary
+from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary, remember_plain
 from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import is_interactive
 from peers.models.lora.frozen_sources import link_frozen
@@ -231,6 +231,8 @@ class _Server:
     def serve_as_plain_node(self) -> None:
         """Let peers in and serve the run's files, without taking part in its rounds."""
         _refuse_peer_options(self._given, self._settings)
+        if self._given.plain:
+            remember_plain(self._state)
         corpora, announcer = self._prepare_served_files(is_peer=False)
         node = BootstrapNode(
             charter=self._charter_file,

@@ -6,17 +6,23 @@ An *auxiliary peer* keeps the model and votes, but does not train. A *plain* nod
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from peers.cli.bootstrap import role
+from peers.cli.bootstrap import role, server
 from peers.cli.bootstrap.role import StartingNode, is_auxiliary
 from peers.machine.resources import Resources
+from swarm.charter import files
+from swarm.charter.needs import with_needs
+from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.net.offered import offer_addresses
 from tests.charters import OPENING_KEY
+from tests.command_line import tapestry
 from tests.governing import change_charter
 from tests.legacy_charters import legacy_charter
+from tests.simulation import MEMBER_KEYS, peer_identity
 
 
 @pytest.fixture
@@ -24,7 +30,7 @@ def node(tmp_path: Path) -> StartingNode:
     """The first voter of a new run with timed rounds, with the files that `tapestry found` writes."""
     for name in ("bootstrap.key", "opening.key", "bootstrap.passport", "charter.state0.safetensors"):
         (tmp_path / name).touch()
-    charter = change_charter(legacy_charter(1), training={"round_seconds": 1.0})
+    charter = with_needs(change_charter(legacy_charter(1), training={"round_seconds": 1.0}))
     return StartingNode(
         path=tmp_path / "charter.toml", charter=charter, peer_id=charter.genesis.peers[0], state=tmp_path / "state"
     )
@@ -64,6 +70,32 @@ def test_a_server_that_has_voted_cannot_become_a_plain_node(node: StartingNode) 
         is_auxiliary(node, warn=pytest.fail)
     with pytest.raises(UsageError, match="--plain is for the first start"):
         is_auxiliary(replace(node, plain=True), warn=pytest.fail)
+
+
+def test_plain_is_remembered_until_the_node_has_been_a_peer(
+    node: StartingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files.write(node.path, sign_charter(SignedCharter(charter=node.charter), MEMBER_KEYS[0]))
+    key = node.path.with_name("server.key")
+    peer_identity(0).save(key)
+    for name in (
+        "BootstrapNode",
+        "run_loop",
+        "require_daemon",
+        "keep_freed_chunks",
+        "leave_imports_out_of_collections",
+    ):
+        monkeypatch.setattr(server, name, Mock())
+    warnings: list[str] = []
+
+    tapestry("bootstrap", "--charter", node.path, "--identity", key, "--state", node.state, "--plain")
+
+    assert not is_auxiliary(node, warn=warnings.append)
+    assert "--anyway" in warnings[0]
+    assert is_auxiliary(replace(node, anyway=True), warn=print)
+
+    (node.state / "snapshots/000000").touch()
+    assert is_auxiliary(node, warn=print)
 
 
 def test_a_new_state_folder_does_not_begin_the_run_a_second_time(node: StartingNode) -> None:
