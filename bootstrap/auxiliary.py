@@ -18,10 +18,12 @@ from bootstrap.mirror import keep_mirroring
 from bootstrap.opening import remove_opening_key
 from swarm import events
 from swarm.clock import process_s
+from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.net.offered import OfferedAddresses
 from swarm.net.tasks import first_of
-from swarm.node.discovery.servers import with_servers
+from swarm.node.discovery.server_book import ServerBook
+from swarm.node.discovery.servers import plain_server_addresses, with_servers
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.full_disk import outlast_full_disk
@@ -88,9 +90,15 @@ class _Server:
 
     async def _keep_announcing(self, engine: Engine, own: OfferedAddresses) -> None:
         """Announce this server's addresses together with those of the other servers, whenever they change."""
+        assert engine.ctx is not None, "the engine has started"
         run_id = engine.run_info.id
+        announced_seeds: set[PeerId] = set()
         while True:
-            addresses = with_servers(Invite(run_id, own.addresses), engine.announced()).addresses
+            seeds = engine.ctx.peer.seeds
+            announced_seeds.update(seed for seed in seeds if seed in engine.announced())
+            typed = ServerBook(Path(self._config.state)).current(self._config.join)
+            plain = plain_server_addresses(typed, answered=seeds, peers=announced_seeds)
+            addresses = with_servers(Invite(run_id, (*own.addresses, *plain)), engine.announced()).addresses
             if addresses != self._announced_addresses:
                 self._announced_addresses = addresses
                 report = ListeningReport(

@@ -9,9 +9,11 @@ import pytest
 
 from swarm import events
 from swarm.net.invite import decode
+from tests.long import LAB
 from tests.processes.charters import write_model_config
 from tests.processes.commands import STAND_IN_TRAINER, Peer, arguments_of, assert_same_states, run_json, wait_for
 from tests.processes.credentials import write_labelled_text
+from tests.processes.founded_run import FoundedRun
 from tests.processes.starting import start_join, start_printed_command
 
 INVITE_LINE = r"tapestry join (\w+)\n"
@@ -77,3 +79,18 @@ def test_second_server_serves_state_text_and_a_rollback_after_the_first_dies(
     ada.kill()
     run_json("run", "rollback", invite, "--identity", founder_key, "--round", 0)
     bo.wait_for(events.RolledBack, lambda event: event.round == 0)
+
+
+@LAB
+def test_second_servers_invite_names_a_plain_first_server(cleanup: ExitStack, tmp_path: Path) -> None:
+    run = FoundedRun(tmp_path, cleanup)
+    first_server = run.bootstrap("--plain")
+    run.train("ada").wait_for(events.FirstCounted)
+
+    second_server = start_printed_command(cleanup, tmp_path / "second", f"tapestry bootstrap --join {run.invite}")
+    admit_command = wait_for_match(second_server, r"(tapestry admit .*)\n")
+    run_json(*arguments_of(admit_command, KEY=run.founder_key))
+
+    invite = wait_for_match(second_server, INVITE_LINE)
+    assert decode(invite).addresses == (second_server.address, *decode(run.invite).addresses)
+    assert first_server.is_running

@@ -1,13 +1,13 @@
 """An invite lists the addresses of a run's servers, and of no other peers.
 
-A *server* is an auxiliary peer (one that does not train) of one of the charter's members.
+A *server* is an auxiliary peer (one that does not train) of one of the charter's members, or a plain bootstrap node.
 """
 
 from unittest.mock import Mock
 
 from swarm.charter import passport as passports
 from swarm.net.invite import MAX_ADDRESSES, Invite, decode, encode
-from swarm.node.discovery.servers import with_servers
+from swarm.node.discovery.servers import plain_server_addresses, with_servers
 from tests.simulation import peer_identity
 
 
@@ -36,3 +36,12 @@ def test_a_full_invite_makes_room_for_the_widest_address_of_a_second_server() ->
     # The second server's DNS name comes second, and the first server's last address is dropped for it.
     expected = (first_server.addresses[0], second_server.addresses[-1], *first_server.addresses[1:-1])
     assert decode(encode(invite)).addresses == expected
+
+
+def test_a_plain_server_is_one_that_answers_without_being_a_peer() -> None:
+    plain, peer, silent = (make_announcement(number, ["/ip4/127.0.0.1"]) for number in range(3))
+    typed = [*peer.addresses, *plain.addresses, *silent.addresses]
+
+    addresses = plain_server_addresses(typed, answered=[plain.peer, peer.peer], peers=[peer.peer])
+
+    assert addresses == list(plain.addresses)
