@@ -2,9 +2,9 @@
 
 Each line of `STATE/trained.jsonl` describes the data sets in use (as *artefacts*), and names their policy and the
 ledger entry at which the session began. Every update that the ledger lists from there until the next session was made
-from these data sets alone. The line's digest is written to the ledger as a `policy` entry, so changing the line later
-would contradict the signed hashes of the ledger that other peers keep. Readers skip a line that a crash has torn,
-because its session never began.
+from these data sets alone, if the peer has read them itself. The line's digest is written to the ledger as a `policy`
+entry, so changing the line later would contradict the signed hashes of the ledger that other peers keep. Readers skip a
+line that a crash has torn, because its session never began.
 
 `begin_session` also reports which data sets of the previous session are gone. The node then drops its residual, the
 part of earlier updates that has not been sent yet, because that is derived from their data too.
@@ -44,6 +44,12 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     policy: str
     """The digest of the active policy, in hex."""
     data: tuple[Artefact, ...]
+
+    @property
+    def is_text_unread(self) -> bool:
+        """Whether a user's loop or a cluster's job read the text by itself, so that `data` may not cover all of it."""
+        own_data = [artefact for artefact in self.data if not artefact.replay_share]
+        return not own_data or not all(artefact.version for artefact in own_data)
 
 
 @dataclass(frozen=True)

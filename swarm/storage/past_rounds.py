@@ -16,6 +16,7 @@ from swarm.sovereignty.auditing.withdrawal import Round, Trail
 from swarm.sovereignty.ledger import LEDGER_NAME, read_entries
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
 from swarm.sovereignty.sessions import POLICY_ENTRY, TRAINED_NAME, Session, read_sessions_with_digests
+from swarm.sovereignty.withdrawn import WITHDRAWAL_ENTRY
 from swarm.storage.disk import read_file
 from swarm.storage.local_folder import LOCAL_MODEL
 from swarm.storage.shared_base import exports
@@ -34,7 +35,7 @@ def read_trail(state: Path) -> Trail:
     """
     ledger = state / LEDGER_NAME
     sessions_with_digests = read_sessions_with_digests(state)
-    unmatched_entries, updates = _read_decisions(ledger)
+    unmatched_entries, withdrawal_entries, updates = _read_decisions(ledger)
 
     faults: list[str] = []
     stray_sessions: list[Session] = []
@@ -53,12 +54,14 @@ def read_trail(state: Path) -> Trail:
         faults=tuple(faults),
         stray_sessions=tuple(stray_sessions),
         lost_sessions=tuple(unmatched_entries.values()),
+        withdrawal_entries=withdrawal_entries,
     )
 
 
-def _read_decisions(ledger: Path) -> tuple[dict[str, int], list[tuple[int, Decision]]]:
-    """Return the ledger's entry number for each session's digest, and its numbered permits for updates."""
+def _read_decisions(ledger: Path) -> tuple[dict[str, int], dict[str, int], list[tuple[int, Decision]]]:
+    """Return the entry numbers of sessions by digest and of withdrawals by id, and the numbered permits for updates."""
     session_entries: dict[str, int] = {}
+    withdrawal_entries: dict[str, int] = {}
     updates: list[tuple[int, Decision]] = []
     entries = read_entries(ledger) if ledger.exists() else ()
     for entry in entries:
@@ -67,9 +70,11 @@ def _read_decisions(ledger: Path) -> tuple[dict[str, int], list[tuple[int, Decis
         decision = read_decision(entry.permit)
         if decision is None and entry.permit.startswith(POLICY_ENTRY):
             session_entries[entry.digest] = entry.n
+        elif decision is None and entry.permit.startswith(WITHDRAWAL_ENTRY):
+            withdrawal_entries.setdefault(entry.permit.removeprefix(WITHDRAWAL_ENTRY), entry.n)
         elif decision is not None and decision.verdict == "permit" and decision.subject == "update":
             updates.append((entry.n, decision))
-    return session_entries, updates
+    return session_entries, withdrawal_entries, updates
 
 
 def to_audit_round(decided: Decided) -> Round:

@@ -66,10 +66,10 @@ def test_cluster_withdraws_a_data_set_and_retrains_without_it(cleanup: ExitStack
     run = Consortium(cleanup)
     gateway = run.start_gateway("manuals")
     job = run.start_job()
-    clean_round = gateway.wait_for_own_update().round
+    first_round = gateway.wait_for_own_update().round  # The job may have read the letters before its policy named them.
     assert gateway.end(signal.SIGINT) == 0
     gateway = run.start_gateway("manuals", "letters")
-    first_round = gateway.wait_for_own_update(after_round=clean_round).round
+    named_round = gateway.wait_for_own_update(after_round=first_round).round
 
     # The gateway ends, and the statement is signed.
     withdraw = ("run", "withdraw", run.invite, "letters", "--identity=berlin-member.key", "--state=berlin")
@@ -92,7 +92,7 @@ def test_cluster_withdraws_a_data_set_and_retrains_without_it(cleanup: ExitStack
     assert "'letters' is withdrawn" in unwrap(refused.output)
     gateway = run.start_gateway("manuals")
     run.start_job()
-    gateway.wait_for_own_update(after_round=first_round)
+    gateway.wait_for_own_update(after_round=named_round)
 
     # The run returns to the base that the gateway has kept, and the new job trains on.
     proposed = run_json(*withdraw)

@@ -83,7 +83,8 @@ class _Records:
 
         trail = read_trail(self._state)
         initial_base = Base(0, "", self._run.charter.model.state_digest)
-        updates = assess_impact(data.name, [trail], self._rounds, initial_base, has_data=has_data).contributions
+        impact = assess_impact(data.name, [trail], self._rounds, initial_base, has_data=has_data, withdrawal_id=data.id)
+        updates = impact.contributions
         proven_rounds = [update.round for update in updates if not update.is_assumed]
         if proven_rounds:
             return _describe_dependence(min(proven_rounds))

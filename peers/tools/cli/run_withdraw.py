@@ -85,7 +85,7 @@ def withdraw(
     ] = None,
     retrain: Annotated[bool, typer.Option("--retrain/--no-retrain", description="Propose the rollback.")] = True,
     anyway: Annotated[
-        bool, typer.Option("--anyway", description="Accept data that only a lost peer has trained on.")
+        bool, typer.Option("--anyway", description="Accept data that only a lost peer, a script or a job has read.")
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", description="Do not ask before withdrawing or signing.")] = False,
     as_json: JsonFlag = False,
@@ -148,7 +148,9 @@ def _check_target(invite: str, folders: "Folders", *, anyway: bool) -> None:
         raise UsageError(f"{folders.data.name!r} {SHARED_TEXT}")
     unknown_name = describe_unknown_name(folders)
     if unknown_name and not anyway:
-        raise UsageError(f"{unknown_name}. Nothing was withdrawn. If a lost peer had that data, add --anyway")
+        raise UsageError(
+            f"{unknown_name}. Nothing was withdrawn. If a lost peer, a script or a job had that data, add --anyway"
+        )
 
 
 def _confirm_target(folders: "Folders") -> None:

@@ -17,6 +17,7 @@ from peers.cli import arguments
 from peers.cli.output import JsonFlag
 from peers.cli.run.visit import Outcome
 from swarm.charter.rules import OPEN_MEMBER
+from swarm.errors import UsageError
 from swarm.text.names import format_names
 
 if TYPE_CHECKING:
@@ -48,8 +49,10 @@ def withdraw(
     from peers.tools.lineage.withdrawal import describe_unknown_name, plan_offline_restart, trace, withdraw_locally
 
     folders = read_arguments(dataset, state, unaffected)
-    if describe_unknown_name(folders):
-        trace(folders, Stopped())  # This refuses the name, unless a peer without a folder may have used it.
+    unknown_name = describe_unknown_name(folders)
+    # Accept the name only if evidence is lost. A loop or a job may have read anything, which is no sign of that.
+    if unknown_name and all(update.is_text_unread for update in trace(folders, Stopped()).impact.contributions):
+        raise UsageError(unknown_name)
     withdrawal = trace(folders, withdraw_locally(folders))
 
     outcome = describe_report(withdrawal)
@@ -141,9 +144,17 @@ def _assumption_warnings(withdrawal: "WithdrawalReport") -> list[str]:
     """Return a sentence for each peer with rounds that count as affected only because their data is not known."""
     assumed = [update for update in withdrawal.impact.contributions if update.is_assumed]
     sentences: list[str] = []
-    for peer in dict.fromkeys(update.peer for update in assumed):
-        rounds = _format_ranges([update.round for update in assumed if update.peer == peer])
-        if peer in withdrawal.impact.missing_peers:
+    for peer, is_text_unread in dict.fromkeys((update.peer, update.is_text_unread) for update in assumed):
+        rounds = _format_ranges(
+            [update.round for update in assumed if update.peer == peer and update.is_text_unread == is_text_unread]
+        )
+        if is_text_unread:
+            sentences.append(
+                f"rounds {rounds} count as affected, because the script or cluster job of {peer or 'a peer'} reads its "
+                "text by itself, whatever its policy names. Start it again without the data, if you have not yet. If "
+                f"it never had the data, give --unaffected {peer or 'PEER'} instead of its --state"
+            )
+        elif peer in withdrawal.impact.missing_peers:
             sentences.append(
                 f"rounds {rounds} count as affected, because they have updates of another peer of this member, {peer}. "
                 f"Add --state for its folder if you still have it, or --unaffected {peer} if it never had the data"

@@ -142,7 +142,15 @@ def trace(folders: Folders, stopped: Stopped, live: FolderHistory | None = None)
     member_peers = {peer for member in members - {OPEN_MEMBER} for peer in newest.peers_by_member.get(member, ())}
     initial_base = Base(0, "", run.charter.model.state_digest)
     suspects = member_peers - folders.unaffected
-    impact = assess_impact(folders.data.name, trails, newest.rounds, initial_base, suspects, folders.may_have_data)
+    impact = assess_impact(
+        folders.data.name,
+        trails,
+        newest.rounds,
+        initial_base,
+        suspects,
+        folders.may_have_data,
+        withdrawal_id=folders.data.id,
+    )
 
     warnings = list(stopped.warnings)
     unknown_name = describe_unknown_name(folders)

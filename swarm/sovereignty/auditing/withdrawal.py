@@ -7,11 +7,14 @@ each start, and of the ledger entries in which its data policy's gate let an upd
 
 The commit records are signed and complete, whereas a trail can be lost or restored from an old backup. One of the
 member's counted updates is therefore considered clean only if a trail shows that it was made from other data.
+
+No trail can show that for a user's loop or a cluster's job, which reads its text by itself, whatever its policy names.
+Its updates are clean only from its first start after the withdrawal, when the member has promised to keep the data out.
 """
 
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from swarm.identity.peer_id import PeerId
@@ -53,6 +56,8 @@ class Trail:
     """Those of `sessions` that the ledger does not mention, whose entry numbers are therefore meaningless."""
     lost_sessions: tuple[int, ...] = ()
     """The numbers of the ledger entries that begin a session whose line is missing."""
+    withdrawal_entries: Mapping[str, int] = field(default_factory=dict[str, int])
+    """The number of the first ledger entry that notes a withdrawal, by the withdrawal's id."""
 
     def session_at(self, entry: int) -> Session | None:
         """Return the session in which a ledger entry was written, or None if that is unknown."""
@@ -67,6 +72,10 @@ class Trail:
             return None
         return latest
 
+    def follows_withdrawal(self, session: Session, withdrawal_id: str) -> bool:
+        """Return whether the peer knew of a withdrawal when it began a session."""
+        return self.withdrawal_entries.get(withdrawal_id, math.inf) < session.entry
+
 
 @dataclass(frozen=True)
 class Contribution:
@@ -76,6 +85,8 @@ class Contribution:
     peer: PeerId | None
     is_assumed: bool = False
     """True if no state folder shows which data the update was made from."""
+    is_text_unread: bool = False
+    """True if that is because a loop or a job read the text by itself, and not because evidence is missing."""
 
 
 @dataclass(frozen=True)
@@ -115,6 +126,7 @@ class _Origin(Enum):
 
     DATA_SET = auto()
     OTHER_DATA = auto()
+    UNREAD_TEXT = auto()
     UNKNOWN = auto()
 
 
@@ -125,6 +137,8 @@ def assess_impact(
     initial_base: Base,
     member_peers: Collection[PeerId] = (),
     has_data: HasData | None = None,
+    *,
+    withdrawal_id: str = "",
 ) -> Impact:
     """Return the report on the data set with this name.
 
@@ -133,6 +147,7 @@ def assess_impact(
         initial_base: The base from which the first of those rounds started.
         member_peers: All peers that may have had the data set, with or without a trail.
         has_data: Recognises the data under other names too. By default, only the name counts.
+        withdrawal_id: The id under which the ledgers note this withdrawal.
     """
 
     def has_name(artefact: Artefact) -> bool:
@@ -143,7 +158,7 @@ def assess_impact(
     suspects = peers_with_trail.union(member_peers)
     contributions: list[Contribution] = []
     for round_ in chain:
-        contributions += _find_contributions(has_data, trails, suspects, round_)
+        contributions += _find_contributions(has_data, withdrawal_id, trails, suspects, round_)
     contributors = {contribution.peer for contribution in contributions if contribution.peer is not None}
 
     first_affected = min((contribution.round for contribution in contributions), default=math.inf)
@@ -178,26 +193,30 @@ def assess_impact(
 
 
 def _find_contributions(
-    has_data: HasData, trails: Sequence[Trail], suspects: Collection[PeerId], round_: Round
+    has_data: HasData, withdrawal_id: str, trails: Sequence[Trail], suspects: Collection[PeerId], round_: Round
 ) -> Iterator[Contribution]:
     """Yield the updates of one round that were, or may have been, made from the data set."""
     for peer in sorted(round_.counted.intersection(suspects)):
         # A peer may have several trails, such as its folder and a backup. One that knows the update is enough.
-        origins = _find_origins(has_data, [trail for trail in trails if trail.peer == peer], round_)
+        origins = _find_origins(has_data, withdrawal_id, [trail for trail in trails if trail.peer == peer], round_)
         if _Origin.DATA_SET in origins:
             yield Contribution(round_.number, peer)
+        elif _Origin.UNREAD_TEXT in origins:
+            yield Contribution(round_.number, peer, is_assumed=True, is_text_unread=True)
         elif _Origin.OTHER_DATA not in origins:
             yield Contribution(round_.number, peer, is_assumed=True)
 
     # If a trail's owner is unknown, nothing shows which of its updates were counted, so assume that all of them were.
-    origins = _find_origins(has_data, [trail for trail in trails if trail.peer is None], round_)
+    origins = _find_origins(has_data, withdrawal_id, [trail for trail in trails if trail.peer is None], round_)
     if _Origin.DATA_SET in origins:
         yield Contribution(round_.number, None)
+    elif _Origin.UNREAD_TEXT in origins:
+        yield Contribution(round_.number, None, is_assumed=True, is_text_unread=True)
     elif _Origin.UNKNOWN in origins:
         yield Contribution(round_.number, None, is_assumed=True)
 
 
-def _find_origins(has_data: HasData, trails: Sequence[Trail], round_: Round) -> set[_Origin]:
+def _find_origins(has_data: HasData, withdrawal_id: str, trails: Sequence[Trail], round_: Round) -> set[_Origin]:
     """Return the origins of the updates that these trails have for the committed attempt of a round."""
     origins: set[_Origin] = set()
     for trail in trails:
@@ -209,6 +228,8 @@ def _find_origins(has_data: HasData, trails: Sequence[Trail], round_: Round) -> 
                 origins.add(_Origin.UNKNOWN)
             elif any(map(has_data, session.data)):
                 origins.add(_Origin.DATA_SET)
+            elif session.is_text_unread and not trail.follows_withdrawal(session, withdrawal_id):
+                origins.add(_Origin.UNREAD_TEXT)
             else:
                 origins.add(_Origin.OTHER_DATA)
     return origins

@@ -172,7 +172,7 @@ def make_artefact(name: str) -> Artefact:
         residency=None,
         source=name,
         provenance="",
-        version="",
+        version=f"digest of {name}",
         salt=bytes(32),
     )
 
@@ -249,6 +249,14 @@ def test_report_overestimates_the_impact_when_in_doubt() -> None:
     assert contributing_rounds(withdraw([unknown_peer], make_rounds(counted=[]))) == [3, 4]
     assert contributing_rounds(withdraw([first_session_lost], make_rounds())) == [1, 2, 3, 4]
     assert contributing_rounds(withdraw([last_update_lost], make_rounds())) == [3, 4, 6]
+
+
+def test_a_loop_may_have_read_the_data_until_it_starts_after_the_withdrawal() -> None:
+    named_only = (msgspec.structs.replace(make_artefact("a"), version=""),)
+    sessions = tuple(msgspec.structs.replace(session, data=named_only) for session in SESSIONS)
+    trail = replace(TRAIL, sessions=sessions, withdrawal_entries={"earlier": 9, "this": 19})
+
+    assert assumed_rounds(withdraw([trail], make_rounds(), withdrawal_id="this")) == [1, 2, 3, 4]
 
 
 def test_several_peers_of_a_member_are_one_report() -> None:

@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from typer.testing import Result
 
 from benchmarks.memory_network import run_virtual
+from peers.tools.lineage.unstated import first_unstated_round
 from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.signing import SignedCharter, sign_charter
@@ -24,7 +26,8 @@ from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
-from swarm.sovereignty.withdrawn import read_withdrawn
+from swarm.sovereignty.withdrawn import WITHDRAWAL_ENTRY, read_withdrawn
+from swarm.storage.past_rounds import read_trail
 from tests.charters import consortium_charter
 from tests.command_line import tapestry
 from tests.simulation import MEMBER_KEYS, Simulation, peer_identity
@@ -92,6 +95,34 @@ def replacements_state(tmp_path: Path) -> Path:
     return state
 
 
+def begin_loop_session(state: Path, ledger: Ledger, *, data_sets: tuple[str, ...]) -> None:
+    """Record a start of the user's own loop, whose data sets the peer knows only by their names in the policy."""
+    data = [replace(make_data_used(name, Label.OPEN), digest="") for name in data_sets]
+    sessions.begin_session(state, ledger, policy=POLICY_DIGEST, data=data, isolation="none", owner="m0", at=0.0)
+
+
+def write_loops_state(folder: Path, *, first_data_sets: tuple[str, ...]) -> Path:
+    """Write the folder of a loop that has trained for two rounds, and whose policy has only then named "manuals"."""
+    state = folder / REPLACEMENT_PEER
+    state.mkdir()
+    charter = consortium_charter(3, elements=600)
+    files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
+
+    async def simulate_run() -> None:
+        simulation = Simulation(charter)
+        with open_ledger(state) as ledger:
+            begin_loop_session(state, ledger, data_sets=first_data_sets)
+            await simulation.start(0, policy=ActivePolicy(POLICY_DIGEST, Restrictions()), ledger=ledger)
+            await asyncio.gather(simulation.start(1), simulation.start(2))
+            await simulation.until_round(2, 0)
+            save_first_peers_store(simulation, state, 2)
+            await simulation.finish()
+            begin_loop_session(state, ledger, data_sets=("manuals",))
+
+    run_virtual(simulate_run())
+    return state
+
+
 def test_nothing_is_erased_while_a_peer_trains_that_does_not_stop_by_itself(state: Path) -> None:
     with StateLock(state):  # as a running peer holds it
         result = withdraw_manuals(state, code=1)
@@ -149,6 +180,41 @@ def test_rounds_of_a_lost_peer_are_assumed_to_be_affected(replacements_state: Pa
     report = withdrawal_report(replacements_state, data_set="letters")
     assert report["rounds"] == assumed_rounds
     assert any("on record: manuals" in warning for warning in report["warnings"])
+
+
+@pytest.mark.parametrize("first_data_sets", [(), ("letters",)])
+def test_rounds_of_a_loop_are_affected_before_its_policy_names_the_data(
+    first_data_sets: tuple[str, ...], tmp_path: Path
+) -> None:
+    state = write_loops_state(tmp_path, first_data_sets=first_data_sets)
+
+    report = withdrawal_report(state)
+
+    assert report["rounds"] == [1, 2]
+    assert "reads its text by itself" in report["warnings"][0]
+    assert first_unstated_round(state, stated=(), until=2) == 1
+
+
+def test_a_loop_is_trusted_from_its_first_start_after_the_withdrawal(tmp_path: Path) -> None:
+    state = write_loops_state(tmp_path, first_data_sets=("letters",))
+    withdraw_manuals(state)
+    (withdrawn,) = read_withdrawn(state)
+    with open_ledger(state) as ledger:
+        ledger.note(withdrawn.id.encode(), f"{WITHDRAWAL_ENTRY}{withdrawn.id}")  # as a starting node does
+        begin_loop_session(state, ledger, data_sets=("letters",))
+
+    trail = read_trail(state)
+
+    assert [trail.follows_withdrawal(session, withdrawn.id) for session in trail.sessions] == [False, False, True]
+
+
+def test_a_mistyped_name_is_refused_although_a_loop_may_have_read_anything(tmp_path: Path) -> None:
+    state = write_loops_state(tmp_path, first_data_sets=())
+
+    result = run_command("audit", "withdraw", "manauls", "--state", state, code=2)
+
+    assert "on record: manuals" in " ".join(result.stderr.split())
+    assert not read_withdrawn(state)
 
 
 def test_the_suggested_restart_names_the_replacement_instead_of_the_lost_peer(
