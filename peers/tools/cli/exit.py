@@ -62,7 +62,9 @@ def write(
         list[Path] | None,
         typer.Option(description="A policy file that neither the state folder nor a build has kept. Repeat for more."),
     ] = None,
-    passport: Annotated[Path | None, typer.Option(description="The peer's passport.")] = None,
+    passport: Annotated[
+        Path | None, typer.Option(description="The peer's passport; the state folder's own if left out.")
+    ] = None,
     identity: Annotated[
         Path | None,
         typer.Option(description="The peer's key file, which signs the bundle; the state folder's own if left out."),

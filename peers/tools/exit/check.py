@@ -98,6 +98,7 @@ class BundleReport:
     has_shared_base: bool
     """Whether the bundle holds the model of `round`, and not only its record."""
     has_private_key: bool
+    has_passport: bool
     frozen: str
     """In an adapter run, the name of the frozen model, whose weights are not in the bundle."""
     withdrawals: tuple[AssessedWithdrawal, ...]
@@ -135,6 +136,10 @@ class BundleReport:
         lines += withdrawal_lines(self.withdrawals, subject="the Shared Base")
         if self.has_private_key:
             lines.append("it holds the peer's private key")
+        else:
+            lines.append("it holds no private key, which the peer needs to go on (`tapestry exit --with-private-key`)")
+        if not self.has_passport:
+            lines.append("it holds no passport, which all but volunteers need to go on (`tapestry exit --passport`)")
         if self.frozen:
             lines.append(f"it lacks the frozen weights of {self.frozen}: {manifests.GUIDE_NAME} says how to get them")
         return "\n".join(lines)
@@ -177,7 +182,9 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
         raise LineageError(f"no checkpoint and no means in {bundle} lead to the state of round {head.round}")
 
     _check_keys(into, keys_of(run, verified_rounds, peer))
-    _check_passport(into, run, verified_rounds, peer)
+    passport = into / manifests.PASSPORT_NAME
+    if passport.exists():
+        check_passport(passport.read_bytes(), run, verified_rounds, peer)
     _check_tokenizer(state, run)
     countersigned, session_policies = _check_evidence(state, run, peer)
     needed_policies, included_policies = _check_policies(into, session_policies)
@@ -210,6 +217,7 @@ def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> B
         frozen=printable(leaving.base.origin) if leaving.base.frozen else "",
         has_shared_base=has_shared_base,
         has_private_key=leaving.has_private_key,
+        has_passport=passport.exists(),
         withdrawals=assess_model(collect_evidence(run, state), head.round, head.state_digest.hex()),
         affected_models=tuple(name for name, verdict in verdicts.items() if is_affected(verdict.withdrawals)),
     )
@@ -296,13 +304,10 @@ def _check_keys(into: Path, expected: tuple[Key, ...]) -> None:
         raise LineageError(f"{manifests.KEYS_NAME} is not the list that charter and records give")
 
 
-def _check_passport(into: Path, run: Run, verified_rounds: Sequence[VerifiedRound], peer: PeerId) -> None:
-    """Check that the bundle's passport, if any, was valid for this peer under some charter of the run."""
-    path = into / manifests.PASSPORT_NAME
-    if not path.exists():
-        return
+def check_passport(data: bytes, run: Run, verified_rounds: Sequence[VerifiedRound], peer: PeerId) -> None:
+    """Raise LineageError unless a bundle's passport was valid for this peer under some charter of the run."""
     try:
-        signed = passports.decode(path.read_bytes())
+        signed = passports.decode(data)
     except PassportError as error:
         raise LineageError(f"{manifests.PASSPORT_NAME}: {error}") from None
 

@@ -24,6 +24,7 @@ Somebody who took part in training one shared model together with others has lef
 - Peer: `{leaving.peer}`
 - Shared Base: round {base.round}, state digest `{base.state}`
 - {key}
+- {passport}
 
 **Keep it private.** `state/trained.jsonl` and the policies name the data sets that were trained on, and builds may be
 made from private data.
@@ -46,7 +47,7 @@ made from private data.
 | `state/trained.jsonl` | what this peer trained on, session by session |
 | `state/withdrawn.jsonl` | names and digests of the data that its member has withdrawn, if any; not the text |
 | `state/policies/` | the policies that labelled the data, each by the digest that `trained.jsonl` names it by |
-| `passport.json` | the passport, if it was given |
+| `passport.json` | the peer's passport, if the state folder had it or it was given |
 
 The file is a plain tar: `tar xf BUNDLE` unpacks it without any program of ours, and the models load with `transformers`
 or any reader of safetensors.
@@ -95,13 +96,18 @@ _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoi
 
 
 def format_guide(
-    leaving: Leaving, model: Model, withdrawals: Sequence[AssessedWithdrawal], *, has_shared_base: bool
+    leaving: Leaving,
+    model: Model,
+    withdrawals: Sequence[AssessedWithdrawal],
+    *,
+    has_shared_base: bool,
+    has_passport: bool,
 ) -> bytes:
     """Return the instructions that go into a bundle, for the model that the charter describes."""
-    completeness = "It is complete: nothing has to be fetched from anybody."
+    completeness = "The model and its records are complete: nothing has to be fetched from other peers."
     frozen = ""
     if model.is_adapter:
-        completeness = "It has everything but the frozen weights (see the last section)."
+        completeness = "The model lacks only its frozen weights (see the last section)."
         frozen = _GUIDE_TO_FROZEN_WEIGHTS.format(
             origin=as_code(model.origin),
             licence=as_code(model.licence) if model.licence else NOT_KNOWN,
@@ -118,6 +124,11 @@ def format_guide(
         key = "It holds no private key."
         key_hint = ", which is not in this bundle"
 
+    if has_passport:
+        passport = "It holds the peer's passport (`passport.json`)."
+    else:
+        passport = "It holds no passport. A volunteer needs none, and any other peer needs its own or a new one."
+
     needs_adopt = model.tokenizer_digest and not model.is_adapter
     return _GUIDE.format(
         distribution=DISTRIBUTION,
@@ -130,4 +141,5 @@ def format_guide(
         withdrawals=markdown_section(withdrawals, subject="the Shared Base"),
         key=key,
         key_hint=key_hint,
+        passport=passport,
     ).encode()

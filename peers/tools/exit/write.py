@@ -9,7 +9,7 @@ A *piece* is one file of the bundle (`contents.py`), and `Leaving` is what the m
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -21,7 +21,7 @@ from peers.provenance.statement import Base, installed_code
 from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.tools.exit import contents, tarball
 from peers.tools.exit import manifest as manifests
-from peers.tools.exit.check import BundleReport, check_bundle, keys_of, may_lack_shared_base
+from peers.tools.exit.check import BundleReport, check_bundle, check_passport, keys_of, may_lack_shared_base
 from peers.tools.exit.guide import format_guide
 from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.affected import assess_model
@@ -35,6 +35,8 @@ from swarm.charter.documents import read_document
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.errors import LineageError, PassportError, UsageError
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.platform.files import remove_file, rename_path
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.ledger import LEDGER_NAME
@@ -42,7 +44,7 @@ from swarm.sovereignty.policy import read_policy
 from swarm.storage.past_rounds import restorable_rounds
 from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import end_of, last_record, verify_folder
+from swarm.sync.folder import VerifiedRound, end_of, last_record, verify_folder
 from swarm.versioning import serialization
 
 _MAX_TRIES = 3
@@ -58,6 +60,7 @@ class Extras:
     policies: tuple[Path, ...] = ()
     """Policy files that neither the state folder nor a build has kept."""
     passport: Path | None = None
+    """The peer's passport, in place of the one that the state folder may have."""
     private_key: Path | None = None
     """The peer's key file, if the bundle is to hold it."""
 
@@ -124,6 +127,8 @@ def _write_once(
         report(f"signing the Shared Base of round {head.round}")
         model_folder = _signed_model_folder(state, run, head, scratch, identity, at)
         pieces += contents.folder_pieces(model_folder, f"{manifests.STATE_FOLDER}/{EXPORT}")
+    if extras.passport is None:
+        extras = replace(extras, passport=_find_passport(state, run, verified_rounds, identity.peer_id))
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
 
     report(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
@@ -138,7 +143,9 @@ def _write_once(
         code=installed_code(),
     )
     withdrawals = assess_model(collect_evidence(run, state_copy), head.round, head.state)
-    guide = format_guide(leaving, model, withdrawals, has_shared_base=has_shared_base)
+    guide = format_guide(
+        leaving, model, withdrawals, has_shared_base=has_shared_base, has_passport=extras.passport is not None
+    )
     pieces.append(contents.BundleFile.of(manifests.GUIDE_NAME, guide))
     pieces.sort(key=lambda piece: piece.name)
     bundle = scratch / "bundle"
@@ -155,6 +162,16 @@ def _write_once(
 def _should_have_checkpoint(run: Run, state: Path) -> bool:
     """Return whether the lack of a checkpoint is a fault. A peer that has exported its model had also saved one."""
     return not may_lack_shared_base(run) or (state / EXPORT).exists()
+
+
+def _find_passport(state: Path, run: Run, verified_rounds: Sequence[VerifiedRound], peer: PeerId) -> Path | None:
+    """Return the state folder's passport, unless it would fail the bundle's check and so keep the peer from leaving."""
+    path = state / PASSPORT_NAME
+    try:
+        check_passport(read_document(path, MAX_PASSPORT_BYTES, PassportError), run, verified_rounds, peer)
+    except UsageError, PassportError, LineageError:
+        return None
+    return path
 
 
 def _drop_unsaved_rounds(

@@ -26,6 +26,7 @@ from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
 from swarm.errors import LineageError, PassportError, StateError, TapestryError
 from swarm.identity.peer_id import PeerId
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.sovereignty import statements
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.sessions import read_sessions
@@ -47,6 +48,13 @@ def make_bundle(
     state: Path, out: Path, extras: Extras = NO_EXTRAS, report: Callable[[str], None] = lambda _: None
 ) -> BundleReport:
     return write_bundle(state, out, OWN_IDENTITY, extras, at=0.0, report=report)
+
+
+def read_bundled(bundle: Path, name: str) -> bytes:
+    with tarfile.open(bundle) as tar:
+        file = tar.extractfile(name)
+        assert file is not None
+        return file.read()
 
 
 @pytest.fixture
@@ -301,6 +309,27 @@ def test_the_peers_own_passport_is_included(state_folder: Path, bundle: Path, tm
     report = make_bundle(state_folder, tmp_path / "out.tar", Extras(passport=passport))
 
     assert report.files == files_without_passport + 1
+
+
+def test_the_state_folders_passport_is_included_without_being_named(state_copy: Path, tmp_path: Path) -> None:
+    passport = write_passport(state_copy / PASSPORT_NAME, state_copy, holder=OWN_IDENTITY.peer_id)
+
+    report = make_bundle(state_copy, tmp_path / "out.tar")
+
+    assert read_bundled(tmp_path / "out.tar", "passport.json") == passport.read_bytes()
+    assert "no passport" not in report.text
+
+
+def test_a_bundle_says_that_it_lacks_the_key_and_a_usable_passport(state_copy: Path, tmp_path: Path) -> None:
+    write_passport(state_copy / PASSPORT_NAME, state_copy, holder=peer_identity(1).peer_id)
+
+    report = make_bundle(state_copy, tmp_path / "out.tar")
+
+    guide = read_bundled(tmp_path / "out.tar", "HOW_TO_RESTORE.md").decode()
+    for text in (report.text, guide):
+        assert "no private key" in text
+        assert "no passport" in text
+    assert "It is complete" not in guide
 
 
 def test_passport_of_another_peer_is_refused(state_folder: Path, tmp_path: Path) -> None:
