@@ -7,7 +7,6 @@ after the weights' digest. Links there lead to the weights, and commands that do
 
 import json
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 from peers.data.tokenizer import read_json_object
@@ -16,12 +15,12 @@ from peers.models.card import hub_repository
 from peers.models.files import ADAPTER_CONFIG_NAME
 from peers.models.lora.adapter_folder import BASE_MODEL_KEY, frozen_named_in
 from peers.models.lora.frozen_sources import cache_folder
-from peers.running import state_folders
+from peers.tools.export.local_states import local_states
 from swarm.chain.run import Run
 from swarm.corpora import frozen
 from swarm.corpora.contents import ignore_count
 from swarm.corpora.folder import CorpusFolder
-from swarm.errors import StateError, UsageError
+from swarm.errors import StateError
 from swarm.text.escaping import printable
 
 
@@ -43,9 +42,7 @@ def name_frozen_model(adapter: Path, run: Run, state: Path) -> list[str]:
 
     listed = frozen.folder_in(state, model.adapter)
     cached = CorpusFolder(location, listed.encoded, listed.contents)
-    states = [state]
-    with suppress(UsageError):  # there is no home folder
-        states.append(state_folders.state_folder_for(run.id))
+    states = [state, *local_states(run.id)]
     try:
         _link_missing_files(cached, [folder / frozen.FOLDER_NAME for folder in states])
     except (OSError, StateError) as error:

@@ -11,7 +11,7 @@ that it needs a passport, the certificate that admits a key to the run:
 
 import os
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from peers.running import state_folders
 from peers.running.ending import read_ending
 from peers.running.invites import invite_to_dial
 from peers.running.visiting import run_until_signal, visitor_passport
+from peers.tools.export.local_states import local_states
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from peers.tools.lineage.history import read_run
 from peers.tools.lineage.notices import unstated_notice
@@ -33,7 +34,7 @@ from swarm.charter.admission import Refused
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
 from swarm.corpora.folder import CorpusFolder
-from swarm.errors import NetworkError, PassportError, StateError, TapestryError, UsageError
+from swarm.errors import NetworkError, PassportError, StateError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, decode
 from swarm.net.typed_address import is_unambiguous_address
@@ -155,9 +156,7 @@ class BaseFetcher:
         model = base.run.charter.model
         if not model.is_adapter:
             return
-        local_folders: list[Path] = []
-        with suppress(UsageError):  # there is no home folder
-            local_folders.append(state_folders.state_folder_for(base.run.id))
+        local_folders = local_states(base.run.id)
         provide(base.state, model, local_folders, partial(self._download_frozen_weights, source), self.report)
 
     def _download_frozen_weights(
@@ -174,14 +173,12 @@ class BaseFetcher:
 
     def _find_own_state(self, invite: Invite) -> Path | None:
         """Return the state folder in which `tapestry join` keeps a passport for this run, unless a key was given."""
-        try:
-            state = state_folders.state_folder_for(invite.run_id)
-        except UsageError:  # there is no home folder
+        if self.identity:
             return None
-        if self.identity or not all((state / name).is_file() for name in (PASSPORT_NAME, IDENTITY_NAME, CHARTER_NAME)):
-            return None
-        read_run(state, invite.run_id)  # checks the whole id, of which the folder's name has only the beginning
-        return state
+        for state in local_states(invite.run_id):
+            if (state / PASSPORT_NAME).is_file() and (state / IDENTITY_NAME).is_file():
+                return state
+        return None
 
     @contextmanager
     def _visitor(self, own_state: Path | None) -> "Generator[Visitor]":
@@ -230,17 +227,10 @@ class BaseFetcher:
 
 def _local_hint(invite: Invite, after_round: int) -> str:
     """Suggest a state folder on this machine that has rounds beyond `after_round`. Empty if there is none."""
-    last_rounds: dict[Path, int] = {}
-    with suppress(UsageError, OSError):  # there is no home folder
-        for state in state_folders.default_folders():
-            with suppress(TapestryError):  # the folder belongs to another run
-                read_run(state, invite.run_id)
-                last_rounds[state] = last_record(state)
-
-    furthest = max(last_rounds, key=lambda state: last_rounds[state], default=None)
-    if furthest is None or last_rounds[furthest] <= after_round:
+    furthest = next(iter(local_states(invite.run_id)), None)
+    if furthest is None or last_record(furthest) <= after_round:
         return ""
     # A running peer is soon ahead of any download, which is not worth a hint.
     if after_round and state_folders.is_in_use(furthest):
         return ""
-    return f"this machine has round {last_rounds[furthest]}: give {shell_word(furthest)} instead of the invite"
+    return f"this machine has round {last_record(furthest)}: give {shell_word(furthest)} instead of the invite"

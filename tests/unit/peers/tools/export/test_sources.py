@@ -102,6 +102,20 @@ def test_running_peer_without_a_round_exports_initial_weights_only_on_request(
     assert report["round"] == 0
 
 
+def test_an_invite_finds_the_folder_of_a_member_that_joined_by_invitation(
+    local_state: Path, invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    imitate_download(monkeypatch, local_state, last_round=0)
+    members_state = local_state.rename(state_folder_for("ab" * 32))  # Enrolment names it after the invitation.
+    (members_state / PASSPORT_NAME).touch()
+    (members_state / IDENTITY_NAME).touch()
+
+    with StateLock(members_state):  # A running peer holds this lock.
+        report = tapestry_json("export", invite, "--out", tmp_path / "out")
+
+    assert report["round"] == ROUNDS
+
+
 def test_a_state_folder_without_a_round_warns_unless_round_0_is_requested(local_state: Path, tmp_path: Path) -> None:
     shutil.rmtree(local_state / "records")
 
