@@ -71,7 +71,11 @@ class Scratch:
         if private is None:
             return
 
-        if not self.cache.exists():
+        if self.cache.exists():
+            remove_tree(
+                state / _CACHE, ignore_errors=True
+            )  # Copying a state folder may turn the link into a duplicate.
+        else:
             (state / _CACHE).mkdir(exist_ok=True)  # A new cache gets a link too, since a script may use that path.
         for name in _PRIVATE_FOLDERS:
             move_and_link(state / name, private / name)

@@ -35,7 +35,7 @@ from peers.data.shards.writing import sort_by_dataset, write_manifest_and_policy
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import format_size
 from swarm.errors import DataError, StateError, UsageError
-from swarm.platform.files import is_own_folder, remove_file, remove_tree, rename_path, user_id
+from swarm.platform.files import is_own_folder, remove_file, remove_tree, rename_path, sync_path, user_id
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.storage.disk import sync_folder
 
@@ -66,7 +66,7 @@ def create_copy_folder(state: Path, data: Path) -> Path:
         if is_own_folder(location) and os.access(location, os.W_OK):
             location.chmod(0o700)
             return location
-    raise StateError(f"no folder for the packed copy of the text can be made: {locations[0]} has to be writable")
+    raise StateError(f"no folder for copies and caches of the text can be made: {locations[0]} has to be writable")
 
 
 def copy_locations(state: Path) -> tuple[Path, Path]:
@@ -136,7 +136,7 @@ def packed_text(
             for path in scratch.iterdir():
                 path.chmod(0o600)
             rename_path(scratch, folder)
-        sync_folder(location)
+        _sync_copy(location)
         remove_file(location / PINS_NAME, missing_ok=True)
     except OSError as error:
         size = format_size(sum(Path(file.name).stat().st_size for file in data.trained))
@@ -256,10 +256,16 @@ def _erase_all_but_pins(location: Path) -> Pins:
         remove_file(folder / MANIFEST_NAME, missing_ok=True)
         with suppress(FileNotFoundError):
             rename_path(folder / PINS_NAME, location / PINS_NAME)
-        sync_folder(location)
+        _sync_copy(location)
 
     _remove_all_but_pins_and_caches(location)
     return _read_usable_pins(location)
+
+
+def _sync_copy(location: Path) -> None:
+    """Sync a copy and the location's entries, but not the files of a trainer, which may be sockets or may vanish."""
+    sync_folder(location / _FOLDER_NAME)
+    sync_path(location)
 
 
 def _remove_all_but_pins_and_caches(location: Path) -> None:

@@ -18,6 +18,7 @@ from swarm.chain.run import KEPT_ROUNDS
 from swarm.round.votes.acceptor import Acceptor
 from swarm.storage.store import DiskStore
 from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, StoredRelease
+from tests.compat.released.stored_runs import relink
 from tests.compat.released.writing import MODEL, commit_at_work, pack
 from tests.processes.commands import Peer, run_as_process
 from tests.processes.conftest import Bootstrap, Fleet
@@ -67,6 +68,7 @@ def main() -> None:
             write_credentials()
             train(StoredRelease(folder))
             take_home()
+        relink(folder, lambda link: os.path.relpath(link.resolve(), link.parent))
         pack(folder, Path(name, archive.name))
         shutil.copyfile(Path(name, archive.name), archive)
     print(f"{archive} has {archive.stat().st_size:,} bytes; add its commit to PUBLISHED in stored.py")

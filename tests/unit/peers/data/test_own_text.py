@@ -160,6 +160,7 @@ def test_trainers_caches_are_no_part_of_the_copy(data: Path, state: Path) -> Non
     location = own.create_copy_folder(state, data)
     cached = Scratch(state, location).cache / "shard-of-a-script"
     cached.touch()
+    cached.with_name("link").symlink_to("a file that has vanished")
     assert own.erase(state, dataset="letters") == ()
 
     pack_own_text(data, state)

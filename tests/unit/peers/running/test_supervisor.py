@@ -232,6 +232,20 @@ def test_caches_follow_a_state_folder_that_is_moved_with_its_packed_folder(state
     assert (moved / "trainer/cache/letter").read_text() == LETTER
 
 
+@NEEDS_LANDLOCK
+def test_cache_that_was_copied_in_place_of_its_link_is_hidden_again(state: Path) -> None:
+    write_earlier_caches(state, "cache/letter")
+    launch = prepare_own_text(state, "script")
+    launch.create_folders(state)
+    (state / "trainer/cache").unlink()
+    (duplicate,) = write_earlier_caches(state, "cache/letter")
+
+    launch.create_folders(state)
+
+    assert duplicate.read_text() == LETTER
+    assert not can_node_open(duplicate, state, launch)
+
+
 def test_peer_that_starts_again_without_its_text_has_a_temporary_folder_that_its_trainer_can_write(state: Path) -> None:
     prepare_own_text(state).create_folders(state)
 
