@@ -18,6 +18,7 @@ from peers.cli.output import JsonFlag
 from peers.cli.run.visit import Outcome
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import UsageError
+from swarm.text.escaping import shell_word
 from swarm.text.names import format_names
 
 if TYPE_CHECKING:
@@ -149,11 +150,13 @@ def _assumption_warnings(withdrawal: "WithdrawalReport") -> list[str]:
             [update.round for update in assumed if update.peer == peer and update.is_text_unread == is_text_unread]
         )
         if is_text_unread:
-            sentences.append(
+            sentence = (
                 f"rounds {rounds} count as affected, because the script or cluster job of {peer or 'a peer'} reads its "
-                "text by itself, whatever its policy names. Start it again without the data, if you have not yet. If "
-                f"it never had the data, give --unaffected {peer or 'PEER'} instead of its --state"
+                "text by itself, whatever its policy names. Start it again without the data, if you have not yet"
             )
+            if peer and len(withdrawal.trails) > 1:  # The command needs at least one --state.
+                sentence += f". If it never had the data, give --unaffected {shell_word(peer)} instead of its --state"
+            sentences.append(sentence)
         elif peer in withdrawal.impact.missing_peers:
             sentences.append(
                 f"rounds {rounds} count as affected, because they have updates of another peer of this member, {peer}. "

@@ -19,6 +19,7 @@ from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, disk_errors
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.sovereignty.sessions import read_sessions
 from swarm.sovereignty.withdrawn import WithdrawnData, add_withdrawn, read_withdrawn
 from swarm.storage.local_folder import local_folder
 
@@ -122,6 +123,10 @@ def is_read_by_script(state: Path, data: WithdrawnData) -> bool:
 
 def _may_be_in_use(state: Path, data: WithdrawnData) -> bool:
     """Return whether a peer's last session or its packed copy may have any of the data."""
+    sessions = read_sessions(state)
+    if sessions and sessions[-1].is_text_unread and not data.is_acknowledgement:
+        return True  # A script or a job may read data that its policy does not name.
+
     is_in_session = any(data.may_be_in(artefact.source, artefact.version) for artefact in last_data(state))
     return is_in_session or any(is_packed(state, source) for source in data.sources)
 

@@ -208,6 +208,18 @@ def test_a_loop_is_trusted_from_its_first_start_after_the_withdrawal(tmp_path: P
     assert [trail.follows_withdrawal(session, withdrawn.id) for session in trail.sessions] == [False, False, True]
 
 
+def test_a_running_loop_must_be_stopped_even_if_its_policy_no_longer_names_the_data(tmp_path: Path) -> None:
+    state = write_loops_state(tmp_path, first_data_sets=("manuals",))
+    with open_ledger(state) as ledger:
+        begin_loop_session(state, ledger, data_sets=("letters",))
+
+    with StateLock(state):  # as a running peer holds it
+        refusal = withdraw_manuals(state, code=1)
+
+    assert "stop your own script" in " ".join(refusal.stderr.split())
+    assert withdrawal_report(state)["rounds"] == [1, 2]
+
+
 def test_a_mistyped_name_is_refused_although_a_loop_may_have_read_anything(tmp_path: Path) -> None:
     state = write_loops_state(tmp_path, first_data_sets=())
 
