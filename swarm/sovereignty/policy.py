@@ -86,8 +86,8 @@ class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     drop_duplicates: bool = False
     """Whether a document or conversation that equals an earlier one is left out."""
     exclude: tuple[str, ...] = ()
-    """Globs of files that do not belong to this data set, although `files` matches them. "a.mbox#7" stands for the
-    seventh mail of a mailbox."""
+    """Globs of files and folders that do not belong to this data set, although `files` matches them. "a.mbox#7" stands
+    for the seventh mail of a mailbox."""
     held_out_votes: bool = False
     """Whether the peer may score candidate bases on the part of this training text that it holds out, and vote."""
     require_held_out: bool = True
