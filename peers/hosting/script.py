@@ -26,13 +26,14 @@ from peers.founding.options import RunOptions
 from peers.hosting.server import ServerProcess, direct_addresses, peer_listen_address
 from peers.machine.scratch import temporary_folder
 from peers.models.state_dict import divide_tensors
+from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN
 from peers.running.state_folders import is_in_use
 from swarm.charter import files
 from swarm.diloco.handle import Swarm, is_open_here
 from swarm.diloco.library import PathText, join
 from swarm.diloco.local_parameters import LocalParameters, list_names, read_patterns
 from swarm.diloco.model_names import find_slots, match_slots, renamings
-from swarm.errors import ModelError, NetworkError, StateError, UsageError
+from swarm.errors import LineageError, ModelError, NetworkError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_listen_address
 from swarm.net.interfaces import bridged_hosts
@@ -81,11 +82,13 @@ def start(
 
     Raises:
         UsageError: a pattern in `local` matches nothing, or the script has several ranks or was started by a peer.
+        LineageError: the model's config marks it as a member's private build.
         ModelError: the run in `state` was founded for another model.
         StateError: this run is being hosted already, or its folder cannot be used.
         NetworkError: the port is in use, or the server or the node could not come up.
     """
     _require_lone_process()
+    _require_shareable(model)
     server_address = str(parse_listen_address(listen))
     patterns = read_patterns(local)
     tensors = _shared_tensors(model, LocalParameters(model, patterns))
@@ -165,6 +168,16 @@ def _require_lone_process() -> None:
         raise UsageError(
             "swarm.start is for a script with one process: host the run with `tapestry found --adopt` and "
             "`tapestry bootstrap`, and call swarm.join on the ranks (docs/guides/frameworks.md)"
+        )
+
+
+def _require_shareable(model: nn.Module) -> None:
+    """Refuse a loaded private build. Only its config still has the marker, and it may be part of a larger model."""
+    configs = (getattr(module, "config", None) for module in model.modules())
+    if any(getattr(config, DOMAIN_KEY, None) == SOVEREIGN for config in configs):
+        raise LineageError(
+            "this model is a Sovereign Build, which stays home, and every peer would receive its weights: "
+            "start the run from the Shared Base instead"
         )
 
 

@@ -4,6 +4,8 @@ import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 from unittest.mock import MagicMock, Mock, patch
 
 import pytest
@@ -13,8 +15,10 @@ from torch import nn
 import swarm
 from peers.hosting import script
 from peers.hosting.server import ServerProcess
+from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN
 from swarm.charter import files
 from swarm.diloco.handle import Swarm
+from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode, secret_in
 from swarm.node.lifecycle.state_lock import StateLock
@@ -170,3 +174,13 @@ def test_ctrl_c_before_training_stops_the_server_and_keeps_the_run(host: Host) -
 
     host.server.__exit__.assert_called_once()
     assert (host.folder / "charter.toml").exists()
+
+
+def test_a_private_build_cannot_found_a_run(host: Host) -> None:
+    build: Any = make_model()
+    build.config = SimpleNamespace(**{DOMAIN_KEY: SOVEREIGN})
+
+    with pytest.raises(LineageError, match="Sovereign Build"):
+        host.start(nn.Sequential(build))
+
+    assert not host.folder.exists()
