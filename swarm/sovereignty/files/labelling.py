@@ -106,7 +106,7 @@ def survey(
     for file in listing.files:
         excluding = exclusions.datasets_excluding(file.name)
         matching = [pattern for pattern in matches.matching[file.name] if pattern.dataset not in excluding]
-        if matches.matching[file.name] and not matching:
+        if excluding and not matching:
             left_out.append(_leave_out_excluded(file, script_sees_folder))
             continue
 
@@ -140,7 +140,7 @@ def _named_endings(policy: Policy) -> set[str]:
 
 
 def _leave_out_excluded(file: DataFile, script_sees_folder: bool) -> LeftOut:
-    """Leave out a file that all data sets that match it exclude, or refuse it (rule 4)."""
+    """Leave out an excluded file that no other data set covers, or refuse it (rule 4)."""
     if script_sees_folder and normalise_name(file.path.suffix) in ALWAYS_DATA:
         raise UnlabelledDataError(f"{file.path} is excluded, but your script sees it: move it out of the folder")
     data_bytes = 0 if metadata_keyword(file.path.name) else file.size_bytes

@@ -273,6 +273,14 @@ def test_an_exclusion_in_the_wrong_data_set_gets_a_warning(tmp_path: Path) -> No
     ]
 
 
+def test_excluded_text_needs_no_label(tmp_path: Path) -> None:
+    write_texts(tmp_path, "letters/a.txt", "notes.txt")
+    write_open_policy(tmp_path, letters='files = ["letters"]\nexclude = ["notes.txt"]')
+
+    assert trained_names(tmp_path) == ["letters/a.txt"]
+    assert not exclusion_warnings(tmp_path)
+
+
 def test_excluded_text_is_refused_when_a_users_script_sees_the_folder(tmp_path: Path) -> None:
     write_texts(tmp_path, "a.txt", "drafts/b.txt")
     write_excluding_policy(tmp_path, "**/drafts")
