@@ -242,7 +242,7 @@ class OwnText:
         if has_own_script and remaining.trained != self.selection.trained:
             return (
                 "your script sees the whole data folder, so this peer goes on without training. To train again, remove "
-                "the withdrawn files from the folder, delete the script's own checkpoints, and restart the peer"
+                "the withdrawn files from the folder, delete the script's checkpoints and caches, and restart the peer"
             )
         return ""
 

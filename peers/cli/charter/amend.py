@@ -72,7 +72,8 @@ def new(
         f"next: {rules.threshold} of {len(rules.member_keys)} members type `tapestry run sign {shell_word(out)}`.\n"
         "Offline, they type "
         f"`tapestry charter amend sign {shell_word(out)} --charter {shell_word(charter)} --identity KEY`, "
-        "and one of their peers gets it into its STATE/governance",
+        "and one of their peers gets it into its STATE/governance. On a machine without a peer, they add --documents "
+        "with a copy of that folder",
         as_json=json,
     )
 
