@@ -17,7 +17,8 @@ class Label(StrEnum):
     SOVEREIGN = "sovereign"
     """Like `controlled`, but only a peer in the jurisdiction of `residency` may use the data."""
     PRIVATE = "private"
-    """Like `sovereign`, but no update leaves the peer unless `privacy` is `dp` or `secagg`."""
+    """Like `sovereign`, but no update leaves the peer unless `privacy` is `dp` or `secagg`. Joining a consortium that
+    requires differential privacy sets it to `dp`."""
 
     @property
     def tightness(self) -> int:
