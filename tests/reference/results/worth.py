@@ -30,7 +30,8 @@ def swarm_worth() -> Rows:
     - Results arrive late by 0.19 of the time between syncs on average. With 32 peers that is less than one step, which
       only a scale model can achieve.
     - Each data-parallel baseline has its own batch, rate and weight decay, and the better of AdamW and Muon. The
-      swarms' recipe was chosen on another text and seed.
+      swarms' recipe was chosen on another text and seed. The baselines' search can stop at a local optimum,
+      which overstates the worth.
     """
     name = "scaling.json"
     document = msgspec.convert(read(name), scaling_report.Document, str_keys=True)
