@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from peers.data.shards.own import is_packed
 from peers.running import pausing, withdrawals
-from peers.tools.lineage.withdrawn_data import last_data, unread_datasets
+from peers.tools.lineage.withdrawn_data import unread_datasets
 from swarm import events
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, disk_errors
@@ -127,7 +127,8 @@ def _may_be_in_use(state: Path, data: WithdrawnData) -> bool:
     if sessions and sessions[-1].is_text_unread and not data.is_acknowledgement:
         return True  # A script or a job may read data that its policy does not name.
 
-    is_in_session = any(data.may_be_in(artefact.source, artefact.version) for artefact in last_data(state))
+    artefacts = sessions[-1].data if sessions else ()
+    is_in_session = any(data.may_be_in(artefact.source, artefact.version) for artefact in artefacts)
     return is_in_session or any(is_packed(state, source) for source in data.sources)
 
 
