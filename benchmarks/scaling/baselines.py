@@ -24,7 +24,7 @@ from benchmarks.scaling.jobs import SIZES, Size
 from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.report import Baseline
 from benchmarks.scaling.setting import OPTIMIZERS, Setting
-from benchmarks.scaling.worth import Search, Tuning, Worth, search_worth, tune
+from benchmarks.scaling.worth import Axis, Search, Tuning, Worth, search_worth, tune
 
 # Where the tuning of a baseline begins. The rate applies to a model of `_FIRST_WIDTH`.
 _FIRST_RATE = 8e-3
@@ -36,6 +36,16 @@ _REPLICA_RANGE_FACTOR = 4
 """Short baselines begin at the fewest peers divided by this, and end at the most peers times this."""
 _LARGE_TUNED_BUDGET = 1 / 4
 """The largest baseline of `long-large` that is tuned. Tuning the next two would take a processor another hour."""
+
+_LONG_AXES: tuple[Axis, ...] = (
+    # A larger batch wants a higher rate.
+    {"replicas": 2, "rate": 2},
+    {"rate": 2},
+    {"weight_decay": 2},
+    # Each step shrinks the weights by the product of rate and decay. A change to either alone also changes that
+    # product, which can hide the gain from a higher rate and stop the search early, to the swarms' advantage.
+    {"rate": 2, "weight_decay": 0.5},
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,14 +145,14 @@ class Baselines:
             neighbour = budget / 2 if budget > self._budgets.first else budget * 2
             start = await self._tune(optimizer, neighbour)
 
-        # Each axis lists the hyperparameters that the search halves or doubles together.
+        axes: Sequence[Axis]
         if not self._size.is_long:
             start = replace(start, replicas=budget / self._steps)
-            axes = [("rate",)]
+            axes = [{"rate": 2}]
         elif self._size == SIZES["long-large"] and budget > _LARGE_TUNED_BUDGET * self._steps:
-            axes = [()]  # nothing is varied, so the neighbour's values are kept
+            axes = [{}]  # nothing is varied, so the neighbour's values are kept
         else:
-            axes = [("replicas", "rate"), ("rate",), ("weight_decay",)]  # a larger batch wants a higher rate
+            axes = _LONG_AXES
         search = await tune(partial(self._train, optimizer, self._tuning_seed, budget), start, axes)
         self._searches[optimizer, budget] = search
         return search.best

@@ -152,7 +152,7 @@ class _RowMeasurement:
 
         weight_decay = self._row.charter.training.inner_weight_decay
         start = Tuning(rate=first_rate(self._size), weight_decay=weight_decay, replicas=1)
-        return await tune(final_loss, start, axes=[("rate",)])
+        return await tune(final_loss, start, axes=[{"rate": 2}])
 
     async def _measure_seed(self, seed: int, rate: float) -> SeedResult:
         losses = await self._loss_curve(seed, rate)

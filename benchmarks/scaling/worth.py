@@ -6,7 +6,7 @@ caller supplies the function that trains.
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from statistics import mean
 from typing import Literal, Self
 
@@ -20,6 +20,9 @@ _NOISE = 0.002
 
 Bound = Literal["", "at most", "at least", "roughly"]
 """Qualifies a figure that is only a bound. It is empty for a measured one, and "roughly" for a mean of mixed bounds."""
+
+Axis = Mapping[str, float]
+"""A direction in which to search: the factors by which one step multiplies the fields of `Tuning` that it names."""
 
 
 class Worth(msgspec.Struct, frozen=True):
@@ -68,11 +71,8 @@ class Search(msgspec.Struct, frozen=True):
     tried: tuple[Tried, ...]
 
 
-async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axes: Sequence[Sequence[str]]) -> Search:
-    """Run coordinate descent: halve or double the values that each axis names, until that no longer lowers the loss.
-
-    An axis lists the fields of `Tuning` that change together, such as `("replicas", "rate")`.
-    """
+async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axes: Sequence[Axis]) -> Search:
+    """Run coordinate descent: step forwards or backwards along each axis, until that no longer lowers the loss."""
     centre = first
     losses: dict[Tuning, float] = {}
     while True:
@@ -89,14 +89,19 @@ async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axe
     return Search(min(losses, key=losses.__getitem__), is_bracketed=not untried, tried=tried)
 
 
-def _next_trials(centre: Tuning, axes: Sequence[Sequence[str]], losses: dict[Tuning, float]) -> list[Tuning]:
+def _next_trials(centre: Tuning, axes: Sequence[Axis], losses: dict[Tuning, float]) -> list[Tuning]:
     """Return the untried points among the centre and its two neighbours, on the first axis that has any."""
-    for names in axes:
-        points = [replace(centre, **{name: getattr(centre, name) * factor for name in names}) for factor in (1, 0.5, 2)]
+    for axis in axes:
+        points = [_moved(centre, axis, steps) for steps in (0, -1, 1)]
         untried = [point for point in points if point not in losses]
         if untried:
             return untried
     return []
+
+
+def _moved(tuning: Tuning, axis: Axis, steps: int) -> Tuning:
+    changes = {name: getattr(tuning, name) * factor**steps for name, factor in axis.items()}
+    return replace(tuning, **changes)
 
 
 async def search_worth(

@@ -213,7 +213,7 @@ def test_a_best_rate_has_two_worse_neighbours(optimum: float, rates: list[float]
     async def loss_at(tuning: Tuning) -> float:
         return abs(math.log2(tuning.rate / optimum))
 
-    search = asyncio.run(tune(loss_at, FIRST_GUESS, [["rate"]]))
+    search = asyncio.run(tune(loss_at, FIRST_GUESS, [{"rate": 2}]))
 
     assert [tuning.rate for tuning in search.tried] == rates
     assert search.best.rate == optimum
@@ -226,17 +226,36 @@ def test_search_revisits_a_parameter_whose_optimum_has_moved() -> None:
         ratios = [tuning.rate / tuning.replicas, tuning.weight_decay / 0.5, (tuning.replicas / 4) ** 2]
         return sum(math.log2(ratio) ** 2 for ratio in ratios)
 
-    search = asyncio.run(tune(loss_at, FIRST_GUESS, [["rate"], ["weight_decay"], ["replicas"]]))
+    search = asyncio.run(tune(loss_at, FIRST_GUESS, [{"rate": 2}, {"weight_decay": 2}, {"replicas": 2}]))
 
     assert search.best == Tuning(rate=4, weight_decay=0.5, replicas=4)
     assert search.is_bracketed
+
+
+def test_a_diagonal_axis_follows_a_valley_that_stops_the_single_ones() -> None:
+    async def loss_at(tuning: Tuning) -> float:
+        """A higher rate helps, but only while its product with the weight decay stays the same."""
+        product_error = abs(math.log2(tuning.rate * tuning.weight_decay))
+        rate_error = abs(math.log2(tuning.rate / 4))
+        return 1 + 2 * product_error + rate_error
+
+    start = Tuning(rate=1, weight_decay=1, replicas=1)
+    single_axes = [{"rate": 2}, {"weight_decay": 2}]
+    diagonal = {"rate": 2, "weight_decay": 0.5}
+
+    without_diagonal = asyncio.run(tune(loss_at, start, single_axes))
+    with_diagonal = asyncio.run(tune(loss_at, start, [*single_axes, diagonal]))
+
+    assert without_diagonal.best == start
+    assert with_diagonal.best == Tuning(rate=4, weight_decay=0.25, replicas=1)
+    assert with_diagonal.is_bracketed
 
 
 def test_a_search_without_a_best_rate_ends_and_says_so() -> None:
     async def loss_at(tuning: Tuning) -> float:
         return 1 / tuning.rate
 
-    search = asyncio.run(tune(loss_at, FIRST_GUESS, [["rate"]]))
+    search = asyncio.run(tune(loss_at, FIRST_GUESS, [{"rate": 2}]))
 
     assert len(search.tried) == MAX_TRIALS
     assert not search.is_bracketed
