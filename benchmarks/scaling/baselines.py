@@ -40,6 +40,7 @@ _LARGE_TUNED_BUDGET = 1 / 4
 _LONG_AXES: tuple[Axis, ...] = (
     # A larger batch wants a higher rate.
     {"replicas": 2, "rate": 2},
+    {"replicas": 2},
     {"rate": 2},
     {"weight_decay": 2},
     # Each step shrinks the weights by the product of rate and decay. A change to either alone also changes that
