@@ -2,7 +2,7 @@
 
 Every peer after the first costs all of them a little progress, as in Amdahl's law:
 
-    speed-up = peers / (1 + (peers - 1) x (step's tokens / critical batch size + 1.8 / sqrt(outer steps)))
+    speed-up = peers / (1 + (peers - 1) x (step's tokens / critical batch size + 2 / sqrt(outer steps)))
 
 The first term is the price of a larger batch, which data-parallel training pays too (arXiv 1812.06162). The second is
 the price of training apart between two syncs. Its form and its factor are fitted to the four long runs of today's
@@ -46,7 +46,7 @@ _RARE_AVERAGING_FACTOR = 1.5
 """A plan averages too rarely if ample outer steps would raise its speed-up by this factor."""
 _FEW_OUTER_STEPS = 1000
 """For 50 peers that train a new model, that factor is reached at about this many outer steps."""
-_DRIFT_FACTOR = 1.8
+_DRIFT_FACTOR = 2.0
 _SIZE_SEARCH_FACTOR = 1.05
 
 # The critical batch size is a power law of the fewest tokens that reach a loss (arXiv 2505.13738, figure 1).
