@@ -432,7 +432,7 @@ def scaling(
     are also measured with the public run's rounds, and with an average after every step.
 
     A long swarm takes two to five minutes of processor time, and 8 peers have five of them. The first run also tunes
-    the baselines, which takes about two hours of it. Finished trainings are cached.
+    the baselines, which takes up to two hours of it. Finished trainings are cached.
 
     With --adopt, 1 and 8 peers learn one new language (default: id), and the loss on old text is measured too. The
     sizes then train 1,024 or 4,096 tokens of the vocabulary, and --full trains all. --out writes only the JSON.
