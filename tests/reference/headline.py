@@ -30,15 +30,17 @@ def _format_basis(full_table: Table, *, page: str, conditions: str) -> str:
 def _summarise_equal_tokens() -> _Row:
     rows = {row.arm: row for row in shakespeare.read_rows()}
     ours = rows["built-in"]
+    rivals = {"ddp-muon": "DDP", "torchft": "torchft", "hivemind": "hivemind"}
     losses = []
     sizes = []
-    for arm, name in (("ddp-muon", "DDP"), ("torchft", "torchft"), ("hivemind", "hivemind")):
+    for arm, name in rivals.items():
         loss_percent = 100 * (ours.loss / rows[arm].loss - 1)
         sign = "+" if round(loss_percent, 1) > 0 else ""
         losses.append(f"**{sign}{loss_percent:z.1f} %** against {name}")
         sizes.append(f"{name} {format_size(rows[arm].sent_bytes_per_peer)}")
-    spread_percent = 100 * (max(ours.losses) - min(ours.losses)) / ours.loss
-    conditions = f"tiny model, tuned rivals; seeds differ by {spread_percent:.1f} %"
+    compared = [ours, *(rows[arm] for arm in rivals)]
+    spread_percent = max(100 * (max(row.losses) - min(row.losses)) / row.loss for row in compared)
+    conditions = f"tiny model, tuned rivals; seeds differ by up to {spread_percent:.1f} %"
     return _Row(
         "Loss of 4 real peers on equal tokens",
         ", ".join(losses),
