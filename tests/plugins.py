@@ -36,7 +36,9 @@ def install_plugins(
         lines.append(f"[{group}]")
         lines += [f"{name} = {(replacements or {}).get(name, target)}" for name, target in targets.items()]
 
-    metadata = folder / "example_plugins-1.dist-info"
+    # With the real package's name, this hides the copy that the researcher's tutorial may have installed.
+    package = project["name"].replace("-", "_")
+    metadata = folder / f"{package}-1.dist-info"
     metadata.mkdir(exist_ok=True)
     (metadata / "entry_points.txt").write_text("\n".join(lines), encoding="utf-8")
     monkeypatch.syspath_prepend(EXAMPLES)

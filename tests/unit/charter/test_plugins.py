@@ -1,6 +1,7 @@
 """A charter pins its plug-ins, and a machine computes only with installed ones that match those pins."""
 
 import re
+from importlib.metadata import EntryPoints
 from pathlib import Path
 
 import numpy as np
@@ -105,7 +106,11 @@ def test_a_charter_without_plugins_does_not_mention_them() -> None:
     assert "plugin" not in files.encode_toml(SignedCharter(charter=charter))
 
 
-def test_a_missing_plugin_is_named_at_the_start_and_when_it_is_used(charter: Charter) -> None:
+def test_a_missing_plugin_is_named_at_the_start_and_when_it_is_used(
+    charter: Charter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The researcher's tutorial may have installed the examples into this environment.
+    monkeypatch.setattr("swarm.charter.plugins.entry_points", lambda group: EntryPoints())
     forget_loaded_plugins()
     message = r"needs the plug-in sign 1 .* not installed"
 

@@ -77,7 +77,7 @@ import json, os, subprocess, sys
 from swarm.charter.plugins import find_outer
 project = sys.argv[2]
 accesses = {
-    "load the plug-in": lambda: find_outer("lion"),
+    "load the plug-in": lambda: find_outer("own_lion"),
     "list the project": lambda: os.listdir(project),
     "list the package": lambda: os.listdir(project + "/research"),
     "read the project's data": lambda: open(project + "/data.txt").close(),
@@ -140,12 +140,14 @@ def test_node_can_import_an_editable_plugin_but_open_nothing_else_in_its_project
 ) -> None:
     project = files.root / "project"
     metadata = files.temporary / "research-1.dist-info"
+    # The copy gets names of its own, because the researcher's tutorial may have installed the example.
+    source = (EXAMPLES / "outer_lion.py").read_text(encoding="utf-8").replace('name = "lion"', 'name = "own_lion"')
     contents = {
-        metadata / "entry_points.txt": "[tapestry.outer_optimizers]\nlion = research.outer.lion:OuterLion",
-        metadata / "top_level.txt": "research\nouter_lion\n",
-        project / "outer_lion.py": (EXAMPLES / "outer_lion.py").read_text(encoding="utf-8"),
+        metadata / "entry_points.txt": "[tapestry.outer_optimizers]\nown_lion = research.outer.lion:OuterLion",
+        metadata / "top_level.txt": "research\nown_lion\n",
+        project / "own_lion.py": source,
         project / "research/__init__.py": "",
-        project / "research/outer/lion.py": "from outer_lion import OuterLion",
+        project / "research/outer/lion.py": "from own_lion import OuterLion",
         project / "research/folder.py/data.txt": "private",
         project / "data.txt": "private",
         project / "train.py": "",
@@ -156,7 +158,6 @@ def test_node_can_import_an_editable_plugin_but_open_nothing_else_in_its_project
     # An editable installation puts its metadata into a folder that the node can read, and the project on the path.
     monkeypatch.syspath_prepend(files.temporary)
     monkeypatch.syspath_prepend(project)
-    monkeypatch.delitem(sys.modules, "outer_lion", raising=False)
     confinement = sandbox.build(files.config, files.temporary, [project / "data.txt"])
 
     script = "import sys; sys.path += sys.argv[1:]" + LOAD_PLUGIN
