@@ -193,6 +193,17 @@ def test_no_escape_succeeds_in_the_default_sandbox(default_attempt: EscapeAttemp
     assert len(default_attempt.outcomes) > 46, "the program must really have tried its escapes"
 
 
+@LONG
+@NEEDS_LANDLOCK
+@NEEDS_USER_NAMESPACES
+def test_no_escape_succeeds_if_a_policy_demands_confined(host: Host) -> None:
+    attempt = host.try_escapes("confined", required=levels.CONFINED)
+
+    assert attempt.sandbox.isolation == levels.CONFINED
+    assert attempt.successful_escapes == set(), attempt.outcomes
+    assert attempt.can_read_data
+
+
 def test_isolation_level_is_reported_with_details(default_attempt: EscapeAttempt) -> None:
     result = default_attempt.sandbox
 
