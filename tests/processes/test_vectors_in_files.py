@@ -31,8 +31,8 @@ class MixedRun:
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         (folder / "wide.json").write_text(json.dumps(MODEL_OF_SEVERAL_CHUNKS))
-        # A peer that misses about 15 rounds rightly downloads the state, and a restart takes 20 s on a busy machine.
-        self._run = FoundedRun(folder, stack, "--config", folder / "wide.json", "--round-seconds", 2)
+        # A peer that misses about 15 rounds rightly downloads the state, and a restart takes 30 s on a busy machine.
+        self._run = FoundedRun(folder, stack, "--config", folder / "wide.json", "--round-seconds", 4)
 
         packages = folder / "site-packages"  # a node reads modules only from folders of this name
         packages.mkdir()
