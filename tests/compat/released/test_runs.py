@@ -22,17 +22,10 @@ from tests.processes.commands import STAND_IN_TRAINER, digests_by_round, run_jso
 
 ADAPTER_RUNS = [name for name in stored_runs() if name.endswith("-adapter")]
 QUICK_RUNS = {f"{NEWEST}-found", f"{NEWEST}-consortium"}
-CONTINUED_IN_CI = {
-    "4de837a-adapter",
-    "4de837a-secure",
-    "ba25376-consortium",
-    "ba25376-gateway",
-    "56a979c-governed",
-    f"{NEWEST}-found",
-}
+CONTINUED_IN_CI = {"4de837a-adapter", "4de837a-secure", "ba25376-consortium", "ba25376-gateway"}
 """One run of each kind, mostly the oldest. CI opens the others without starting their peers.
 
-tests/processes/test_upgrade.py also continues an older run of the kind "found".
+The kind "governed" is continued by test_governed.py, and the kind "found" by tests/processes/test_upgrade.py.
 """
 
 
