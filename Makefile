@@ -1,4 +1,4 @@
-# CI runs `check`, `docs`, `test`, `test-long` and `oldest`. Every target sets up what it needs, from a bare clone.
+# .ci/run runs `check`, `docs`, `test` and `test-long`. Every target sets up what it needs, from a bare clone.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin

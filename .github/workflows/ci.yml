@@ -25,6 +25,8 @@ jobs:
     name: All checks and tests on Linux
     runs-on: ubuntu-24.04
     timeout-minutes: 150
+    env:
+      UV_TORCH_BACKEND: cpu
     steps:
       - uses: actions/checkout@v6
         with:
@@ -39,8 +41,7 @@ jobs:
       - name: Make room for two builds of PyTorch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: .ci/run
-        env:
-          UV_TORCH_BACKEND: cpu
+      - run: make oldest
 
   wheel:
     name: Build the wheel for ${{ matrix.system }}
